@@ -23,7 +23,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AttachLinkArgs, AttachRequest, IfName, LinkKind, Target, TargetArg, comma_list_or_dash,
 };
-use netpipe_topology::hooks::AttachOrShapeOutcome;
+use netpipe_topology::hooks::ComposeHookOutcome;
 
 const DEFAULT_WAIT_SECS: &str = "60";
 
@@ -320,11 +320,11 @@ impl AttachCommand {
     pub fn print_hook_and_renew_leases(
         &self,
         ctx: &Context,
-        hook_outcomes: &[AttachOrShapeOutcome],
+        hook_outcomes: &[ComposeHookOutcome],
         out: &ConsolePrinter,
     ) -> Result<()> {
         for hook_outcome in hook_outcomes {
-            if let AttachOrShapeOutcome::Attached(outcome) = hook_outcome {
+            if let ComposeHookOutcome::Attached(outcome) = hook_outcome {
                 out.print_json(&AttachOutcomeView::from(&**outcome));
                 print_outcome_and_differences(outcome, out);
                 start_dhcp_renewer_if_asked(ctx, outcome, self.hold, out)?;

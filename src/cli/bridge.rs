@@ -22,7 +22,7 @@ use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
     escape_and_truncate,
 };
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
+use netpipe_tenants::object_claims::{SharedObjectName, claim_for_topology_or_command};
 use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::{HostObjectRequest, lock_if_recorded};
@@ -178,7 +178,7 @@ impl BridgeAddArgs {
 
         // Record that a command uses the bridge. While a topology file is being applied, the
         // topology is recorded as the user instead.
-        let bridge_name = NetworkBridgeOrTunnelName::Bridge(desired.name.clone());
+        let bridge_name = SharedObjectName::Bridge(desired.name.clone());
         claim_for_topology_or_command(ctx, &[bridge_name])?;
 
         print_add_outcome(&desired.name, &outcome, &differences, out);
@@ -198,7 +198,7 @@ impl BridgeAddArgs {
         }
 
         let result = exact_request.apply(ctx)?;
-        claim_for_topology_or_command(ctx, &[NetworkBridgeOrTunnelName::Bridge(name.clone())])?;
+        claim_for_topology_or_command(ctx, &[SharedObjectName::Bridge(name.clone())])?;
 
         let view = json!({ "name": name });
         exact_output::print_bridge_or_tunnel_outcome(&result, view, &format!("bridge {name}"), out);

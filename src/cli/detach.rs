@@ -13,7 +13,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::spelling;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_spec::{
-    AttachmentSearchTerm, Target, TargetArg, TargetOrSearchTerm, comma_list_or_dash,
+    AttachmentSearchTerm, AttachmentSelectorArg, Target, TargetArg, comma_list_or_dash,
 };
 
 /// Disconnect a container from a network
@@ -33,7 +33,7 @@ Examples:
   netpipe detach host")]
 pub struct DetachCommand {
     /// The container or other target, as in `netpipe attach`, or the address of an attachment
-    target: TargetOrSearchTerm,
+    target: AttachmentSelectorArg,
     /// The interface in the container, or its link, network or address; required if the container
     /// has several attachments
     #[arg(conflicts_with = "all")]
@@ -63,7 +63,7 @@ impl RunCommand for DetachCommand {
         // When Docker Compose runs this command, `TARGET` may name a Compose service, and each
         // container of that service is detached.
         let containers = match &self.target {
-            TargetOrSearchTerm::Target(TargetArg::Exact(target)) => {
+            AttachmentSelectorArg::Target(TargetArg::Exact(target)) => {
                 ctx.compose_service_containers(target)
             }
             _ => None,
@@ -73,7 +73,11 @@ impl RunCommand for DetachCommand {
         };
 
         for container in containers {
-            self.detach_target(ctx, &TargetOrSearchTerm::Target(TargetArg::Exact(container)), out)?;
+            self.detach_target(
+                ctx,
+                &AttachmentSelectorArg::Target(TargetArg::Exact(container)),
+                out,
+            )?;
         }
         Ok(())
     }
@@ -85,7 +89,7 @@ impl DetachCommand {
     fn detach_target(
         &self,
         ctx: &Context,
-        target_arg: &TargetOrSearchTerm,
+        target_arg: &AttachmentSelectorArg,
         out: &ConsolePrinter,
     ) -> Result<()> {
         let scope = self.select_attachments(ctx, target_arg)?;
@@ -122,12 +126,12 @@ impl DetachCommand {
     fn select_attachments(
         &self,
         ctx: &Context,
-        target_arg: &TargetOrSearchTerm,
+        target_arg: &AttachmentSelectorArg,
     ) -> Result<DetachScope> {
         let target = match target_arg {
-            TargetOrSearchTerm::Target(arg) => ctx.resolve_target_arg(arg)?,
+            AttachmentSelectorArg::Target(arg) => ctx.resolve_target_arg(arg)?,
             // The argument does not have the syntax of a target, as with the address `fd00::5`.
-            TargetOrSearchTerm::Name(term) => {
+            AttachmentSelectorArg::Name(term) => {
                 let scope = self.select_by_search_term(ctx, term)?;
                 return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(term.clone())));
             }

@@ -34,13 +34,13 @@ pub enum IpReservationCommand {
     /// Reserve an IP address, for later use with `attach --reserved`
     Reserve {
         #[command(flatten)]
-        address: NetworkAndIpArgs,
+        address: NetworkScopedIpArgs,
         /// A note on the purpose of the reservation
         #[arg(long, value_parser = parse_reservation_note)]
         note: Option<String>,
     },
     /// Release a reserved IP address; use `detach` for an address that is in use
-    Release(NetworkAndIpArgs),
+    Release(NetworkScopedIpArgs),
     /// List the registered IP addresses and their owners
     #[command(visible_alias = "ls")]
     List {
@@ -50,7 +50,7 @@ pub enum IpReservationCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct NetworkAndIpArgs {
+pub struct NetworkScopedIpArgs {
     /// The name of the network
     network: NetworkName,
     /// The address, without a prefix length
@@ -109,12 +109,12 @@ impl RunCommand for IpReservationCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
-            Self::Reserve { address: NetworkAndIpArgs { network, ip }, note } => {
+            Self::Reserve { address: NetworkScopedIpArgs { network, ip }, note } => {
                 network::reserve_address(ctx, &network, ip, note.as_deref())?;
                 let view = json!({ "network": network, "address": ip });
                 out.print_json_or_line(&view, &format!("reserved: {ip} of {network}"));
             }
-            Self::Release(NetworkAndIpArgs { network, ip }) => {
+            Self::Release(NetworkScopedIpArgs { network, ip }) => {
                 // A container engine's addresses are stored as reservations too, and must not be
                 // released while in use.
                 stray_links::reject_ip_in_use_by_engine(ctx, &network, ip)?;

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::RunCommand;
-use super::output_view::NetworkAclAndServiceStatusLookup;
+use super::output_view::AttachmentDetailsLookup;
 use netpipe_base::{ErrorKind, Result, unix_now_secs};
 use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
@@ -50,7 +50,7 @@ impl RunCommand for ListAttachmentsCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let attachments = self.find_attachments(ctx)?;
-        let lookup = NetworkAclAndServiceStatusLookup::read(
+        let lookup = AttachmentDetailsLookup::read(
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
@@ -166,10 +166,7 @@ impl ListAttachmentsCommand {
     }
 }
 
-fn attachment_to_json(
-    attachment: &ListedAttachment,
-    lookup: &NetworkAclAndServiceStatusLookup,
-) -> Value {
+fn attachment_to_json(attachment: &ListedAttachment, lookup: &AttachmentDetailsLookup) -> Value {
     let mut view = lookup.attachment_to_json(&attachment.record);
     view["kernel"] = attachment.kernel.as_str().into();
     if let Some((_, kernel)) = &attachment.peer {

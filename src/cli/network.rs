@@ -22,7 +22,7 @@ use netpipe_spec::{
     comma_list_or_dash, has_ovs_prefix, join_with_commas,
 };
 use netpipe_tenants::ipam::network;
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
+use netpipe_tenants::object_claims::{SharedObjectName, claim_for_topology_or_command};
 use netpipe_tenants::{exit, firewall_check};
 use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactObjectRequest};
 use netpipe_topology::hooks::HostObjectRequest;
@@ -255,7 +255,7 @@ impl NetworkAddArgs {
         let only_guards = names_only_guards || (names_guard && changes_only_guards);
         let claims = !only_guards || self.exact || is_from_docker || sidecar::is_compose_hook();
         if claims && outcome.action != Some(ChangeAction::Add) {
-            let network_name = NetworkBridgeOrTunnelName::Network(self.name.clone());
+            let network_name = SharedObjectName::Network(self.name.clone());
             claim_for_topology_or_command(ctx, &[network_name])?;
         }
 

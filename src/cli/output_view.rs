@@ -130,13 +130,13 @@ define_json_view! {
 
 /// The data about attachments that is not in their records: the networks' default access lists, and
 /// the status of services.
-pub struct NetworkAclAndServiceStatusLookup {
+pub struct AttachmentDetailsLookup {
     /// The networks that have default access lists.
     networks: BTreeMap<NetworkName, NetworkSpec>,
     pub services: AllServicesStatus,
 }
 
-impl NetworkAclAndServiceStatusLookup {
+impl AttachmentDetailsLookup {
     /// Reads the data for `records`. Networks are read only if some attachment belongs to a tenant,
     /// and services only if some attachment is a backend.
     pub fn read<'r>(

@@ -28,7 +28,7 @@ pub enum BridgePortCommand {
     #[command(visible_alias = "rm")]
     Del {
         #[command(flatten)]
-        place: BridgeAndNicArgs,
+        place: NicPortArgs,
         /// Print the equivalent iproute2 commands and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -42,7 +42,7 @@ pub enum BridgePortCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct BridgeAndNicArgs {
+pub struct NicPortArgs {
     /// The name of the bridge
     bridge: IfName,
     /// The network interface
@@ -63,7 +63,7 @@ Examples:
   netpipe bridge port add br0 eth1")]
 pub struct BridgePortAddArgs {
     #[command(flatten)]
-    place: BridgeAndNicArgs,
+    place: NicPortArgs,
     /// Move the interface's addresses and routes to the bridge, without an interruption
     #[arg(long)]
     take_address: bool,
@@ -81,7 +81,7 @@ pub struct BridgePortAddArgs {
 }
 
 define_json_view! {
-    BridgePortView of port: port::PortLinkWithOptionalRecord where
+    BridgePortView of port: port::ListedBridgePort where
         record = port.record.as_ref();
     {
         name: &'a str = &port.link.name,
@@ -127,7 +127,7 @@ impl BridgePortCommand {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
-            Self::Del { place: BridgeAndNicArgs { bridge, nic }, dry_run } => {
+            Self::Del { place: NicPortArgs { bridge, nic }, dry_run } => {
                 let (bridge, nic) = port::resolve_bridge_and_nic_names(ctx, &bridge, &nic)?;
                 if dry_run {
                     return out.print_dry_run_commands(port::dry_run_delete(ctx, &bridge, &nic));

@@ -16,7 +16,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ManPagesAndCompletions};
+use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ShellHelpFiles};
 use netpipe_host::setup::{
     self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
     runc_wrapper, systemd,
@@ -123,7 +123,7 @@ impl SetupCommand {
     ) -> Result<()> {
         let plan = self.plan_install(global, paths, interrupt)?;
         let started_units = self.apply_plan(&plan, paths, out)?;
-        let man_files = render_man_and_completions(paths);
+        let man_files = render_shell_help_files(paths);
         let man_steps = sync_man_and_completion_files(man_files, paths, self.dry_run, out);
 
         self.print_file_changes(&plan.steps, &man_steps, out);
@@ -413,13 +413,13 @@ fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
 
 /// Renders the manual pages and completions to install. Returns an empty set if a package provides
 /// them.
-pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesAndCompletions> {
+pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ShellHelpFiles> {
     if man_pages::is_installed_by_package(paths) {
-        return Ok(ManPagesAndCompletions::default());
+        return Ok(ShellHelpFiles::default());
     }
 
     let render_script = |(name, path, _)| Ok((path, super::completions::generate_script(name)?));
-    Ok(ManPagesAndCompletions {
+    Ok(ShellHelpFiles {
         pages: super::man::render_all_pages()?,
         scripts: COMPLETION_FILES.into_iter().map(render_script).collect::<Result<_>>()?,
     })
@@ -428,7 +428,7 @@ pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesA
 /// Installs the manual pages and completions, and removes obsolete ones. A failure is only a
 /// warning, because the host works without these files.
 pub(super) fn sync_man_and_completion_files(
-    man_files: Result<ManPagesAndCompletions>,
+    man_files: Result<ShellHelpFiles>,
     paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
@@ -442,7 +442,7 @@ pub(super) fn sync_man_and_completion_files(
 
 fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> Vec<SetupFileStep> {
     // Installing an empty set makes every installed file obsolete.
-    let no_files = ManPagesAndCompletions::default();
+    let no_files = ShellHelpFiles::default();
     sync_man_and_completion_files(Ok(no_files), paths, dry_run, out)
 }
 

@@ -13,7 +13,7 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, TargetArg, TenantName, TrafficShape, comma_list_or_dash};
-use netpipe_topology::hooks::AttachOrShapeOutcome;
+use netpipe_topology::hooks::ComposeHookOutcome;
 
 /// Limit bandwidth, or add delay or packet loss, for what a container sends
 ///
@@ -205,9 +205,9 @@ fn describe_download_limit(record: &AttachmentRecord) -> String {
     )
 }
 
-pub fn print_compose_hook_outcomes(hook_outcomes: &[AttachOrShapeOutcome], out: &ConsolePrinter) {
+pub fn print_compose_hook_outcomes(hook_outcomes: &[ComposeHookOutcome], out: &ConsolePrinter) {
     for hook_outcome in hook_outcomes {
-        if let AttachOrShapeOutcome::Shaped(outcome) = hook_outcome {
+        if let ComposeHookOutcome::Shaped(outcome) = hook_outcome {
             print_outcome(outcome, out);
         }
     }

@@ -3,9 +3,7 @@
 
 use clap::Args;
 
-use super::output_view::{
-    NetworkAclAndServiceStatusLookup, colourize_backend_state, host_shim_name,
-};
+use super::output_view::{AttachmentDetailsLookup, colourize_backend_state, host_shim_name};
 use super::{RunCommand, ip};
 use netpipe_attach::check::{self, AttachmentDrift, DriftChecker};
 use netpipe_base::{Error, Result, unix_now_secs};
@@ -17,7 +15,7 @@ use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::IMAGE_LABEL_NARROWS_HINT;
 use netpipe_spec::{
-    AttachmentSearchTerm, Target, TargetOrSearchTerm, comma_list_or_dash, escape_and_truncate,
+    AttachmentSearchTerm, AttachmentSelectorArg, Target, comma_list_or_dash, escape_and_truncate,
 };
 
 /// Show the details of a container's attachments, and any differences from the records
@@ -31,7 +29,7 @@ use netpipe_spec::{
 #[derive(Debug, Args)]
 pub struct ShowAttachmentsCommand {
     /// The container or other target, as in `netpipe attach`, or another name that `netpipe ls` prints
-    target: TargetOrSearchTerm,
+    target: AttachmentSelectorArg,
     /// Show only this interface, or those with this link, network or address
     ifname: Option<AttachmentSearchTerm>,
 }
@@ -41,15 +39,15 @@ impl RunCommand for ShowAttachmentsCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let attachments = match &self.target {
-            TargetOrSearchTerm::Target(arg) => {
+            AttachmentSelectorArg::Target(arg) => {
                 self.find_by_target(ctx, &ctx.resolve_target_arg(arg)?)?
             }
-            TargetOrSearchTerm::Name(name) => {
+            AttachmentSelectorArg::Name(name) => {
                 self.check_selected_for_drift(ctx, name, find_attachments_by_name(ctx, name)?)?
             }
         };
 
-        let lookup = NetworkAclAndServiceStatusLookup::read(
+        let lookup = AttachmentDetailsLookup::read(
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
@@ -198,7 +196,7 @@ fn find_attachments_by_name(
 
 fn attachment_to_json(
     attachment: &AttachmentDrift,
-    lookup: &NetworkAclAndServiceStatusLookup,
+    lookup: &AttachmentDetailsLookup,
 ) -> serde_json::Value {
     let mut view = lookup.attachment_to_json(&attachment.record);
     let drift: Vec<_> = attachment.drift.iter().map(ToString::to_string).collect();
@@ -209,7 +207,7 @@ fn attachment_to_json(
 /// Prints all non-empty fields of an attachment, and then its drift. `host` is this host's name.
 fn print_attachment(
     attachment: &AttachmentDrift,
-    lookup: &NetworkAclAndServiceStatusLookup,
+    lookup: &AttachmentDetailsLookup,
     host: &str,
     out: &ConsolePrinter,
 ) {
@@ -333,7 +331,7 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
 
 fn print_access_list_fields(
     record: &AttachmentRecord,
-    lookup: &NetworkAclAndServiceStatusLookup,
+    lookup: &AttachmentDetailsLookup,
     print_field: &dyn Fn(&str, String),
 ) {
     // A list from a label of the container's image may only narrow the network's default. If the

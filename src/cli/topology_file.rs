@@ -17,7 +17,7 @@ use netpipe_context::Context;
 use netpipe_spec::topology::FileProblems;
 use netpipe_spec::{
     AttachLinkOptions, BridgeOptions, NetworkAddOptions, OptionSpelling, OptionSyntax,
-    TrafficShape, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    TrafficShape, TunnelEncapOptions, TunnelLinkOptions,
 };
 use netpipe_spec::{Topology, TopologyName, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
@@ -156,7 +156,7 @@ pub(super) fn respell_for_file(error: &Error) -> Error {
             .with_options::<NetworkAddOptions>()
             .with_options::<BridgeOptions>()
             .with_options::<TunnelEncapOptions>()
-            .with_options::<TunnelBridgeAndIpOptions>()
+            .with_options::<TunnelLinkOptions>()
             .with_keys(TrafficShape::option_names().map(|name| name.trim_start_matches('-')))
             // `apply` has this option itself.
             .without(["replace"])

@@ -20,11 +20,11 @@ use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
-    IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelEncapParams,
-    TunnelKind, TunnelSpec, VlanId, comma_list_or_dash, escape_and_truncate,
+    IfName, Mac, Trunk, TunnelEncapOptions, TunnelEncapParams, TunnelKind, TunnelLinkOptions,
+    TunnelSpec, VlanId, comma_list_or_dash, escape_and_truncate,
 };
 use netpipe_tenants::object_claims::{
-    NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, claim_for_topology_or_command,
+    ObjectUsageReader, ObjectUser, SharedObjectName, claim_for_topology_or_command,
 };
 use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::{HostObjectRequest, keep_peers_and_vlans_of_hooks, lock_if_recorded};
@@ -164,7 +164,7 @@ pub struct TunnelAddArgs {
     #[command(flatten)]
     ends: TunnelEncapOptions,
     #[command(flatten)]
-    link: TunnelBridgeAndIpOptions,
+    link: TunnelLinkOptions,
     /// Create or change; omitted options get their defaults
     ///
     /// Omitted peers and VLANs are removed, even those that Compose hooks have added. The bridge
@@ -240,7 +240,7 @@ impl TunnelAddArgs {
 
         // Record who needs the tunnel: the topology whose file is being applied, or else a plain
         // command.
-        let tunnel_name = NetworkBridgeOrTunnelName::Tunnel(spec.name.clone());
+        let tunnel_name = SharedObjectName::Tunnel(spec.name.clone());
         claim_for_topology_or_command(ctx, &[tunnel_name])?;
 
         let view = json_of_added_tunnel(added.record);
@@ -257,7 +257,7 @@ impl TunnelAddArgs {
         }
 
         let result = exact_request.apply(ctx)?;
-        claim_for_topology_or_command(ctx, &[NetworkBridgeOrTunnelName::Tunnel(name.clone())])?;
+        claim_for_topology_or_command(ctx, &[SharedObjectName::Tunnel(name.clone())])?;
 
         let entry = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
         let view = json!(TunnelView::from(&entry));
@@ -269,7 +269,7 @@ impl TunnelAddArgs {
 
 /// Warns of the users whose records do not say which peers, VLANs and options they need.
 fn warn_of_other_users(ctx: &Context, name: &IfName) -> Result<()> {
-    let tunnel = NetworkBridgeOrTunnelName::Tunnel(name.clone());
+    let tunnel = SharedObjectName::Tunnel(name.clone());
     let usage = ObjectUsageReader::new(ctx).read_usage(&tunnel)?;
     for user in usage.users_besides(&ObjectUser::Command) {
         ctx.warn(format!("the change of {tunnel} also concerns {user}"));

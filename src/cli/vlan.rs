@@ -40,7 +40,7 @@ pub enum VlanCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct PortAndVlanIdsArgs {
+pub struct PortVlanChangeArgs {
     /// The name of the bridge
     bridge: IfName,
     /// The port, or the bridge's own name for the host itself
@@ -61,7 +61,7 @@ Examples:
   netpipe vlan add br0 br0 10")]
 pub struct AddPortVlansArgs {
     #[command(flatten)]
-    port: PortAndVlanIdsArgs,
+    port: PortVlanChangeArgs,
     /// Put untagged frames from the port into this VLAN (PVID)
     #[arg(long)]
     pvid: bool,
@@ -73,7 +73,7 @@ pub struct AddPortVlansArgs {
 #[derive(Debug, Args)]
 pub struct VlanDelArgs {
     #[command(flatten)]
-    port: PortAndVlanIdsArgs,
+    port: PortVlanChangeArgs,
     /// Remove the PVID too, on a bridge that netpipe did not create
     #[arg(long)]
     pvid: bool,
@@ -149,7 +149,7 @@ fn change_port_vlans(
     ctx: &Context,
     out: &ConsolePrinter,
     op: VlanOp,
-    port: PortAndVlanIdsArgs,
+    port: PortVlanChangeArgs,
     pvid: bool,
     untagged: bool,
 ) -> Result<()> {

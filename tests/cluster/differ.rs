@@ -7,7 +7,7 @@ use futures_util::stream;
 use netpipe_kv_server::openraft::alias::EntryOf;
 use netpipe_kv_server::openraft::entry::RaftEntry as _;
 use netpipe_kv_server::openraft::storage::RaftStateMachine as _;
-use netpipe_kv_server::state_machine::{QuotaAndAuthConfig, StateMachine};
+use netpipe_kv_server::state_machine::{StateMachine, StateMachineConfig};
 use netpipe_kv_server::{RaftCommand, StateMachineOperation, TypeConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Op, PutRequest, Txn};
@@ -16,7 +16,7 @@ use crate::support::{Cluster, until};
 
 /// Changes a stopped member's state, so that it differs from all others.
 async fn tamper(data: &Path) {
-    let machine = StateMachine::open(data, &QuotaAndAuthConfig::default()).unwrap();
+    let machine = StateMachine::open(data, &StateMachineConfig::default()).unwrap();
     // Use the log index at which the others have applied something else.
     let mut next = machine.applied_position().applied.unwrap();
     next.index += 1;

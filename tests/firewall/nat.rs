@@ -1,7 +1,7 @@
 //! The rules that let subnets behind NAT pass a FORWARD chain whose policy drops.
 
 use netpipe_sys::firewall::{
-    FirewallBackend, LinkAndSubnetMatch, MatchDirection, accept_rules_not_yet_installed,
+    FirewallBackend, MatchDirection, SubnetTrafficMatch, accept_rules_not_yet_installed,
     ensure_forward_accept_rules, list_own_bridge_accept_rules, list_own_nat_subnet_accept_rules,
     list_own_route_accept_rules, missing_nat_subnet_accept_rules, remove_forward_accept_rules,
 };
@@ -11,9 +11,9 @@ use crate::host::{
     run_shell_script, sh,
 };
 
-fn flows() -> Vec<LinkAndSubnetMatch> {
+fn flows() -> Vec<SubnetTrafficMatch> {
     let both = |(link, subnet): (&str, &str)| {
-        MatchDirection::BOTH.map(|direction| LinkAndSubnetMatch {
+        MatchDirection::BOTH.map(|direction| SubnetTrafficMatch {
             link: link.to_owned(),
             subnet: subnet.parse().unwrap(),
             direction,

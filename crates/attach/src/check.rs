@@ -23,7 +23,7 @@ use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
 use netpipe_host::bridge::mtu_refit::may_need_refit;
 use netpipe_host::dns::bypass_guard;
-use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
+use netpipe_lookup::net_admin::ContainerProcessSelector;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
@@ -43,7 +43,7 @@ struct TargetSnapshot {
     dns_reject_table: DockerDnsRejectTableState,
     access_guard: GuardTableState,
     /// The container's namespace inode and main process, if known.
-    processes: Option<NetnsInodeAndMainPid>,
+    processes: Option<ContainerProcessSelector>,
     records: Vec<AttachmentRecord>,
 }
 

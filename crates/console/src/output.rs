@@ -21,7 +21,7 @@ use tabled::builder::Builder;
 use tabled::settings::object::Rows;
 use tabled::settings::{Alignment, Padding, Style};
 
-use crate::table_layout::HeaderAndRowCells;
+use crate::table_layout::TableCells;
 use netpipe_base::{Error, ErrorKind, Result};
 
 const DEFAULT_TERMINAL_WIDTH: usize = 80;
@@ -277,7 +277,7 @@ impl ConsolePrinter {
             return self.print_built_table(&self.build_borderless_table(header, rows));
         };
 
-        let mut layout = HeaderAndRowCells::new(header, self.escape_rows(rows));
+        let mut layout = TableCells::new(header, self.escape_rows(rows));
         layout.drop_columns_to_fit(optional_columns, max_width);
         self.print_line(&layout.render_lines(max_width).join("\n"));
     }
@@ -309,7 +309,7 @@ impl ConsolePrinter {
             return self.print_table_to_fit(&header, &optional_columns, rows);
         }
 
-        let mut layout = HeaderAndRowCells::new(&header, self.escape_rows(rows));
+        let mut layout = TableCells::new(&header, self.escape_rows(rows));
         layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
         self.print_line(&layout.render_shortened_lines(DEFAULT_TERMINAL_WIDTH).join("\n"));
     }

@@ -18,12 +18,12 @@ const MIN_READABLE_WIDTH: usize = 24;
 const MIN_SHORTENED_WIDTH: usize = 15;
 
 /// A table's cells. All rows have the same length as the header.
-pub(super) struct HeaderAndRowCells {
+pub(super) struct TableCells {
     /// The header, followed by the other rows.
     rows: Vec<Vec<String>>,
 }
 
-impl HeaderAndRowCells {
+impl TableCells {
     pub fn new(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let header_row = header.iter().map(|name| (*name).to_owned()).collect();
         let mut all_rows: Vec<Vec<String>> = std::iter::once(header_row).chain(rows).collect();
@@ -193,7 +193,7 @@ fn render_row_lines(row: &[String], widths: &[usize], max_width: usize) -> Vec<S
 
 #[cfg(test)]
 mod tests {
-    use super::{HeaderAndRowCells, get_line_width, split_words};
+    use super::{TableCells, get_line_width, split_words};
 
     const SAMPLE_ROWS: [&str; 2] = [
         "customer-portal-background-worker-1|eth0|10.64.0.2/22,fd00::2/64|-|8080:80/tcp",
@@ -203,7 +203,7 @@ mod tests {
     fn render_table(rows: &[&str], max_width: usize) -> String {
         let header = ["TARGET", "IFNAME", "ADDRESSES", "VLAN", "PORTS"];
         let cells = |row: &&str| row.split('|').map(Into::into).collect();
-        let mut layout = HeaderAndRowCells::new(&header, rows.iter().map(cells));
+        let mut layout = TableCells::new(&header, rows.iter().map(cells));
         layout.drop_columns_to_fit(&["IFNAME"], max_width);
         layout.render_lines(max_width).join("\n")
     }
@@ -235,7 +235,7 @@ db            10.64.0.3/22             -";
     #[test]
     fn shortened_cells_stay_different() {
         let row = |tag| vec!["web".into(), format!("registry.example.com/shop/web:{tag}")];
-        let layout = HeaderAndRowCells::new(&["NAME", "IMAGE"], ["1.0", "2.0"].map(row));
+        let layout = TableCells::new(&["NAME", "IMAGE"], ["1.0", "2.0"].map(row));
         let expected = ["NAME  IMAGE", "web   registry…/web:1.0", "web   registry…/web:2.0"];
         assert_eq!(layout.render_shortened_lines(23), expected);
     }
@@ -257,8 +257,7 @@ db            10.64.0.3/22             -";
     fn a_command_and_a_coloured_text_stay_whole() {
         let command = "fix: sysctl -w net.ipv4.conf.all.rp_filter=2";
         let detail = format!("strict on all links: some packets are dropped\n{command}");
-        let layout =
-            HeaderAndRowCells::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
+        let layout = TableCells::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
         let expected = [
             "CHECK      DETAIL",
             "rp_filter  strict on all links: some packets are",

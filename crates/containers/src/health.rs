@@ -48,7 +48,7 @@ impl SentSignals {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerHealthAndSignals {
+pub struct ContainerRunStatus {
     /// The container's health. Docker has no state between running and stopped, so only `signals`
     /// shows that Docker is stopping the container.
     pub health: BackendHealth,
@@ -64,7 +64,7 @@ pub struct ContainerHealthAndSignals {
     pub description: Arc<ContainerDescription>,
 }
 
-impl ContainerHealthAndSignals {
+impl ContainerRunStatus {
     /// The signals that count as stopping any container. The signal number has to decide, because
     /// Docker reports `docker stop --signal` in the same way as `docker kill`.
     pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
@@ -111,11 +111,10 @@ impl EngineClient {
         &mut self,
         id: &str,
         interrupt: &Interrupt,
-    ) -> Result<ContainerHealthAndSignals> {
+    ) -> Result<ContainerRunStatus> {
         let EngineReport { inspected, signals, is_podman } =
             self.run_request(id, interrupt, async |api| query_engine_report(api, id).await)?;
-        let mut status =
-            ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
+        let mut status = ContainerRunStatus::from_inspect_response(&inspected, signals, is_podman);
 
         // Podman's inspect response may not show that the container is stopping, so check Podman's
         // container list too. Skip that request if the container has no network namespace, as after

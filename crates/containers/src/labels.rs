@@ -18,7 +18,7 @@ use netpipe_spec::labels::{
     is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label, is_one_off,
     strip_image_labels,
 };
-use netpipe_spec::{ContainerLabels, ServicesAndPorts};
+use netpipe_spec::{ContainerLabels, ServiceExposureLabels};
 
 /// A container's labels and netpipe annotations. An engine's API merges a container's labels with
 /// its image's labels;
@@ -196,7 +196,7 @@ impl EngineLabels {
         // A one-off job may carry its Compose service's labels for services and ports. Discard what
         // was parsed from them, including any error.
         if !self.has_services_or_ports() {
-            parsed.services_and_ports = Ok(ServicesAndPorts::default());
+            parsed.service_exposure = Ok(ServiceExposureLabels::default());
         }
         parsed
     }
@@ -243,7 +243,7 @@ mod tests {
         hook.inherit_hook_service_labels(&parse_labels(&sample_service_labels()));
         let parsed = hook.parse();
         assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
-        assert!(parsed.services_and_ports.unwrap().is_empty());
+        assert!(parsed.service_exposure.unwrap().is_empty());
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl EarlyAnswer {
 pub type AddressOnSegment = (ProbeSegmentId, IpAddr);
 
 #[derive(Debug, Default)]
-pub struct ProbeResultsAndQueue {
+pub struct AddressProbeTracker {
     /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
     /// free.
     pub answers: RefCell<BTreeMap<AddressOnSegment, Option<Mac>>>,
@@ -90,7 +90,7 @@ pub struct ProbeResultsAndQueue {
     pub host_ips: OnceCell<Vec<IpAddr>>,
 }
 
-impl ProbeResultsAndQueue {
+impl AddressProbeTracker {
     pub fn addresses_in_use(&self) -> Vec<IpAddr> {
         self.answers
             .borrow()

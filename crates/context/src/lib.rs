@@ -41,7 +41,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use address_probes::ProbeResultsAndQueue;
+use address_probes::AddressProbeTracker;
 use locks::HeldTargetLocks;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_containers::Container;
@@ -99,7 +99,7 @@ pub struct Context {
     target_locks: Rc<HeldTargetLocks>,
     services: Rc<targets::compose_services::ContainerNamesByService>,
     first_netns_scan: Rc<OnceCell<Instant>>,
-    pub probes: Rc<ProbeResultsAndQueue>,
+    pub probes: Rc<AddressProbeTracker>,
     /// The MTU limits of the bridges in which this command has recreated links, by interface index
     /// and MTU.
     pub bridge_mtu_limits: Rc<RefCell<BTreeMap<(u32, u32), MtuLimits>>>,
@@ -321,8 +321,8 @@ impl Context {
     }
 
     /// Returns what is needed to connect to Open vSwitch's database later, without connecting.
-    pub fn ovs_connect_options(&self) -> ovs::OvsdbAddressAndInterrupt<'_> {
-        ovs::OvsdbAddressAndInterrupt {
+    pub fn ovs_connect_options(&self) -> ovs::OvsdbConnectOptions<'_> {
+        ovs::OvsdbConnectOptions {
             configured_address: self.ovs_db.as_ref(),
             interrupt: &self.interrupt,
         }

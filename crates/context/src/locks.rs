@@ -166,7 +166,7 @@ impl Context {
 
             // Verify the guess: a VLAN link may have any name, and may have been created or deleted
             // during the wait.
-            let actual = LinksAndBases::read(netlink, names)?;
+            let actual = LinkLockScope::read(netlink, names)?;
             if actual.bases.keys().eq(expected_bases.keys()) {
                 return Ok((locks, actual.links));
             }
@@ -240,12 +240,12 @@ fn insert_base_link(bases: &mut BaseLinksByBucket, link_name: &str) {
 }
 
 #[derive(Default)]
-struct LinksAndBases {
+struct LinkLockScope {
     links: HostLinksByName,
     bases: BaseLinksByBucket,
 }
 
-impl LinksAndBases {
+impl LinkLockScope {
     fn read(netlink: &mut NetlinkSocket, names: &BTreeSet<&IfName>) -> Result<Self> {
         let mut found = Self::default();
         for &name in names {

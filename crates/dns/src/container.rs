@@ -17,7 +17,7 @@ use crate::multimap::{MapEditKind, MultiMap};
 use crate::netns_upstreams::{EngineDnsServerLocator, ServersQueriedInsideNetns};
 use crate::segment_id::SegmentId;
 use netpipe_base::lock_ignoring_poison;
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::{IfName, NetworkName, OutboundList, Target, TenantName};
 
 /// The part of a local attachment's record that the DNS server needs.
@@ -144,7 +144,7 @@ impl DnsAttachment {
     pub(super) fn from_joined_endpoint(
         record: &AttachmentRecord,
         upstreams: ServersQueriedInsideNetns,
-        dns: Option<&ContainerDnsNamesAndServers>,
+        dns: Option<&ContainerDnsSettings>,
     ) -> Self {
         let compose = dns.and_then(|dns| dns.compose.as_ref());
         Self {

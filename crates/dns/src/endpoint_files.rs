@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::create_private_dir;
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::is_valid_name;
 use netpipe_sys::netns::Netns;
 
@@ -21,7 +21,7 @@ pub(crate) struct EndpointStateFile {
     pub cookie: u64,
     /// The endpoint's attachment and the container's DNS settings. `None` until
     /// [`DockerEndpointFiles::write_attachment`] is called.
-    pub link: Option<(AttachmentRecord, Option<ContainerDnsNamesAndServers>)>,
+    pub link: Option<(AttachmentRecord, Option<ContainerDnsSettings>)>,
 }
 
 /// The endpoints' state is kept in files so that it survives a restart of the driver or the DNS
@@ -89,7 +89,7 @@ impl DockerEndpointFiles {
         &self,
         endpoint: &str,
         record: &AttachmentRecord,
-        dns: Option<ContainerDnsNamesAndServers>,
+        dns: Option<ContainerDnsSettings>,
     ) {
         if let Some(state) = self.read(endpoint) {
             let link = Some((record.clone(), dns));

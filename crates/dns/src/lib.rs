@@ -68,8 +68,8 @@ use netpipe_sys::procfile;
 use outbound_policy::{NamePolicyVerdict, OutboundDnsPolicy};
 use query_history::DnsQueryHistory;
 use response::{
-    AnswerOrForwardDecision, QueryAddressesAndTransport, answer_from_local_names,
-    build_blocked_name_response, build_hosts_file_response, build_servfail_response,
+    DnsQueryDecision, DnsQueryOrigin, answer_from_local_names, build_blocked_name_response,
+    build_hosts_file_response, build_servfail_response,
 };
 use service_tasks::ExcludedBackendHosts;
 use throttled_cache::CpuCostBasedTtlCache;

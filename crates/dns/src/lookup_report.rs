@@ -14,7 +14,7 @@ use netpipe_spec::{DnsAlias, TenantName};
 /// The DNS lookups of one attachment. Each name is in lower case, and is valid in an outbound
 /// access list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientResolvedAndRefusedNames {
+pub struct ClientLookupReport {
     pub tenant: TenantName,
     pub clients: Vec<IpAddr>,
     /// The names that were refused and that the outbound list still does not allow, each with its
@@ -40,7 +40,7 @@ pub fn query_last_owners_of_freed_ips(state_dir: &Path) -> Vec<AttachmentRecord>
 
 /// Queries this host's DNS server for each attachment's lookups. Returns an empty list if no server
 /// is running.
-pub fn query_resolved_and_refused_names(state_dir: &Path) -> Vec<ClientResolvedAndRefusedNames> {
+pub fn query_client_lookup_reports(state_dir: &Path) -> Vec<ClientLookupReport> {
     let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Lookups).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }

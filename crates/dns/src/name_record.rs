@@ -28,7 +28,7 @@ pub struct NameRecord {
     #[serde(skip)]
     pub(super) is_behind_router: bool,
     #[serde(skip)]
-    pub(super) interface: InterfaceHashesAndMetric,
+    pub(super) interface: NameRecordInterface,
     /// The layer 2 segment of the interface, with all of the interface's addresses.
     #[serde(skip)]
     pub(super) segment: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
@@ -53,7 +53,7 @@ impl NameRecord {
             alias_of: None,
             is_service: true,
             is_behind_router: false,
-            interface: InterfaceHashesAndMetric::default(),
+            interface: NameRecordInterface::default(),
             segment: None,
             original_case: None,
         }
@@ -66,7 +66,7 @@ impl NameRecord {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct InterfaceHashesAndMetric {
+pub(super) struct NameRecordInterface {
     /// The hash of the container's host and target.
     pub container: u64,
     /// The hash of the container's Compose project or, outside a project, of its host and name. See

@@ -16,7 +16,7 @@ use ipnetwork::IpNetwork;
 use crate::container::DnsAttachment;
 use crate::multimap::{MapEditKind, MultiMap};
 use crate::name_owners::project_or_container_name;
-use crate::name_record::{InterfaceHashesAndMetric, NameRecord};
+use crate::name_record::{NameRecord, NameRecordInterface};
 use crate::segment_id::SegmentId;
 use crate::services::ServiceNameTable;
 pub use local_clients::ClientQuotaKey;
@@ -149,7 +149,7 @@ impl NameTable {
         // Describe the interface, so that a lookup can later choose among a container's interfaces.
         // Only an interface with a default route has a metric.
         let has_default_route = attachment.default_route || !attachment.gateways.is_empty();
-        let interface = InterfaceHashesAndMetric {
+        let interface = NameRecordInterface {
             container: hash_to_u64((&attachment.owner.host, &attachment.owner.target)),
             owner: hash_to_u64(project_or_container_name(attachment)),
             name: hash_to_u64(&attachment.owner.ifname),
@@ -383,7 +383,7 @@ impl NameTable {
         let best_record = records.iter().min_by_key(|record| {
             let is_in_client_network =
                 client_network.is_some_and(|network| network_contains_ip(network, record.address));
-            let InterfaceHashesAndMetric { name: ifname_hash, metric, .. } = record.interface;
+            let NameRecordInterface { name: ifname_hash, metric, .. } = record.interface;
             let is_displaced =
                 displaced.is_some_and(|interfaces| interfaces.contains(&ifname_hash));
             let metric = if is_displaced { None } else { metric };
@@ -448,7 +448,7 @@ mod tests {
                 alias_of: None,
                 is_service: false,
                 is_behind_router: false,
-                interface: super::InterfaceHashesAndMetric::default(),
+                interface: super::NameRecordInterface::default(),
                 segment: None,
                 original_case: None,
             }

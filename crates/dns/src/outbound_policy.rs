@@ -12,11 +12,11 @@ use crate::name_table::NameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedDestination};
 
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
-    pub attachments: Vec<AttachmentWithOutboundList>,
+    pub attachments: Vec<OutboundRestrictedAttachment>,
     /// Whether the container has a routed attachment without an outbound list that may reach the
     /// outside.
     has_open_link: bool,
@@ -71,7 +71,7 @@ impl OutboundDnsPolicy {
             Some(network) => network.outbound.clone(),
             None => None,
         };
-        self.attachments.extend(list.map(|list| AttachmentWithOutboundList {
+        self.attachments.extend(list.map(|list| OutboundRestrictedAttachment {
             tenant: tenant.clone(),
             clients: vec![client],
             list,
@@ -102,7 +102,7 @@ impl OutboundDnsPolicy {
             None => link.outbound.clone(),
         };
         if let Some((tenant, list)) = link.tenant.as_ref().zip(list) {
-            self.attachments.push(AttachmentWithOutboundList {
+            self.attachments.push(OutboundRestrictedAttachment {
                 tenant: tenant.clone(),
                 clients: link.addresses.iter().map(|address| address.ip()).collect(),
                 list,
@@ -159,7 +159,7 @@ impl OutboundDnsPolicy {
     /// Returns whether the router may drop or log the queries that Docker's DNS server sends from
     /// the container's address.
     pub fn may_filter_docker_dns_traffic(&self) -> bool {
-        let allows_all = |attachment: &AttachmentWithOutboundList| {
+        let allows_all = |attachment: &OutboundRestrictedAttachment| {
             attachment
                 .list
                 .entries
@@ -181,7 +181,7 @@ pub enum NamePolicyVerdict {
 
 /// An attachment with an outbound access list, either its own or its network's default.
 #[derive(Debug, Clone)]
-pub struct AttachmentWithOutboundList {
+pub struct OutboundRestrictedAttachment {
     pub tenant: TenantName,
     pub clients: Vec<IpAddr>,
     pub list: OutboundList,
@@ -190,7 +190,7 @@ pub struct AttachmentWithOutboundList {
     pub has_record: bool,
 }
 
-impl AttachmentWithOutboundList {
+impl OutboundRestrictedAttachment {
     fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         let is_listed = || self.list.domains().any(|domain| domain_matches_query(domain, name));
         let allows_lan =
@@ -227,15 +227,15 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
 pub fn build_allowed_answer_set_elements<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
-    answers: &[ResolvedIpOrCnameTarget],
+    answers: &[ResolvedDestination],
 ) -> Vec<AllowedDnsAnswer> {
     let first_client = clients.first().copied();
     let mut entries = Vec::new();
     for domain in domains {
         for answer in answers {
             let matching_clients = clients.iter().filter(|&&client| match answer {
-                ResolvedIpOrCnameTarget::Address(address) => client.is_ipv4() == address.is_ipv4(),
-                ResolvedIpOrCnameTarget::Name(_) => Some(client) == first_client,
+                ResolvedDestination::Address(address) => client.is_ipv4() == address.is_ipv4(),
+                ResolvedDestination::Name(_) => Some(client) == first_client,
             });
             entries.extend(matching_clients.map(|&client| AllowedDnsAnswer {
                 domain: domain.clone(),
@@ -258,7 +258,7 @@ mod tests {
     /// Builds a policy from outbound lists. A list that starts with `!` belongs to an internal
     /// attachment.
     fn policy_from_lists(lists: &[&str]) -> OutboundDnsPolicy {
-        let attachment = |list: &&str| AttachmentWithOutboundList {
+        let attachment = |list: &&str| OutboundRestrictedAttachment {
             has_record: true,
             tenant: "acme".parse().unwrap(),
             clients: vec![[10, 0, 0, 2].into(), "fd00::2".parse().unwrap()],
@@ -303,7 +303,7 @@ mod tests {
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
         let attachment =
             &policy_from_lists(&["api.test:443, *.test:80, other.test"]).attachments[0];
-        let answer = ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into());
+        let answer = ResolvedDestination::Address([192, 0, 2, 7].into());
         let domains = attachment.list.domains();
         let entries = build_allowed_answer_set_elements(
             domains.filter(|domain| domain_matches_query(domain, "api.test")),

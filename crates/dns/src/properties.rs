@@ -8,8 +8,8 @@ use simple_dns::rdata::{A, CNAME, OPT, RData, TXT};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
 use crate::{
-    AnswerOrForwardDecision, DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, MapEditKind,
-    NameRecord, NameTable, QueryAddressesAndTransport, UpstreamDnsConfig, answer_from_local_names,
+    DnsMessage, DnsQueryDecision, DnsQueryOrigin, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES,
+    MapEditKind, NameRecord, NameTable, UpstreamDnsConfig, answer_from_local_names,
 };
 use netpipe_fuzz::ValueGenerator;
 
@@ -34,12 +34,8 @@ fn sample_name_table() -> NameTable {
     names
 }
 
-fn answer_for_sample_client(
-    names: &NameTable,
-    query: &[u8],
-    by_tcp: bool,
-) -> AnswerOrForwardDecision {
-    let client = QueryAddressesAndTransport {
+fn answer_for_sample_client(names: &NameTable, query: &[u8], by_tcp: bool) -> DnsQueryDecision {
+    let client = DnsQueryOrigin {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
@@ -87,7 +83,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
         let by_tcp = generator.gen_bool();
         let query = generate_query(&name, kind, generator);
 
-        let AnswerOrForwardDecision::Answer(bytes) =
+        let DnsQueryDecision::Answer(bytes) =
             answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
         else {
             panic!("{name} is known");
@@ -134,17 +130,14 @@ fn damaged_query_is_answered_or_forwarded() {
         &|query| {
             let is_query = query.len() >= HEADER_BYTES && !has_response_flag(query);
             let bytes = match answer_for_sample_client(&names, query, false) {
-                AnswerOrForwardDecision::Nothing => return assert!(!is_query),
-                AnswerOrForwardDecision::Forward => crate::build_servfail_response(query).unwrap(),
-                AnswerOrForwardDecision::Answer(bytes)
-                | AnswerOrForwardDecision::AfterDocker(bytes)
-                | AnswerOrForwardDecision::UnlessDocker(bytes, _) => bytes,
+                DnsQueryDecision::Nothing => return assert!(!is_query),
+                DnsQueryDecision::Forward => crate::build_servfail_response(query).unwrap(),
+                DnsQueryDecision::Answer(bytes)
+                | DnsQueryDecision::AfterDocker(bytes)
+                | DnsQueryDecision::UnlessDocker(bytes, _) => bytes,
             };
             assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
-            assert_eq!(
-                answer_for_sample_client(&names, &bytes, false),
-                AnswerOrForwardDecision::Nothing
-            );
+            assert_eq!(answer_for_sample_client(&names, &bytes, false), DnsQueryDecision::Nothing);
             // A response repeats the question, so check it only for queries that simple-dns can
             // parse.
             if let Ok(query) = Packet::parse(query) {

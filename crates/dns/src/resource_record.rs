@@ -24,40 +24,36 @@ pub(super) const CLASS_IN: u16 = 1;
 pub(super) const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
 pub(super) const ROOT_NAME: &[u8] = &[0];
 
-pub(super) struct TypeAndRdata {
+pub(super) struct TypedRdata {
     record_type: u16,
     data: Vec<u8>,
 }
 
-impl TypeAndRdata {
+impl TypedRdata {
     pub(super) fn new(record_type: u16, data: Vec<u8>) -> Self {
         Self { record_type, data }
     }
 }
 
-pub(super) fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
+pub(super) fn address_to_rdata(address: IpAddr) -> TypedRdata {
     match address {
-        IpAddr::V4(ip) => TypeAndRdata::new(TYPE_A, ip.octets().into()),
-        IpAddr::V6(ip) => TypeAndRdata::new(TYPE_AAAA, ip.octets().into()),
+        IpAddr::V4(ip) => TypedRdata::new(TYPE_A, ip.octets().into()),
+        IpAddr::V6(ip) => TypedRdata::new(TYPE_AAAA, ip.octets().into()),
     }
 }
 
 /// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if the former is not a valid DNS name.
 /// Returns `None` if `NAME` is invalid too, as a 64-digit container ID is.
-pub(super) fn build_ptr_rdata(name: &str, network: Option<&str>) -> Option<TypeAndRdata> {
+pub(super) fn build_ptr_rdata(name: &str, network: Option<&str>) -> Option<TypedRdata> {
     if let Some(network) = network
         && let Some(data) = message::encode_name(&format!("{name}.{network}"))
     {
-        return Some(TypeAndRdata::new(TYPE_PTR, data));
+        return Some(TypedRdata::new(TYPE_PTR, data));
     }
-    Some(TypeAndRdata::new(TYPE_PTR, message::encode_name(name)?))
+    Some(TypedRdata::new(TYPE_PTR, message::encode_name(name)?))
 }
 
-pub(super) fn encode_records_of_type(
-    records: &[TypeAndRdata],
-    qtype: u16,
-    ttl: u32,
-) -> Vec<Vec<u8>> {
+pub(super) fn encode_records_of_type(records: &[TypedRdata], qtype: u16, ttl: u32) -> Vec<Vec<u8>> {
     records
         .iter()
         .filter(|record| qtype == record.record_type || qtype == ANY_TYPE_OR_CLASS)

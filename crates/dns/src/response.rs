@@ -13,7 +13,7 @@ use crate::inspect::{parse_reverse_dns_name, strip_netpipe_domain};
 use crate::message::{self, DnsMessage, flag, rcode};
 use crate::resource_record::{
     ANY_TYPE_OR_CLASS, CLASS_IN, QNAME_POINTER, ROOT_NAME, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_IXFR,
-    TYPE_MX, TYPE_PTR, TYPE_SOA, TypeAndRdata, address_to_rdata, build_ptr_rdata,
+    TYPE_MX, TYPE_PTR, TYPE_SOA, TypedRdata, address_to_rdata, build_ptr_rdata,
     encode_records_of_type, encode_soa_record,
 };
 use crate::{HostsFileCache, NamesVisibleToClient};
@@ -35,7 +35,7 @@ const NO_EXTRA_FLAGS: u16 = 0;
 const NO_RECORDS: &[Vec<u8>] = &[];
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum AnswerOrForwardDecision {
+pub enum DnsQueryDecision {
     /// Send this answer, without asking any other server.
     Answer(Vec<u8>),
     /// Ask Docker's DNS server first, and let *any* answer from it win. Otherwise send this answer.
@@ -51,7 +51,7 @@ pub enum AnswerOrForwardDecision {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct QueryAddressesAndTransport {
+pub struct DnsQueryOrigin {
     pub address: IpAddr,
     /// The server address that the client queried, with the prefix length of its subnet.
     pub server: IpNetwork,
@@ -63,21 +63,21 @@ pub struct QueryAddressesAndTransport {
 pub fn answer_from_local_names(
     view: &NamesVisibleToClient<'_>,
     query_bytes: &[u8],
-    client: QueryAddressesAndTransport,
-) -> AnswerOrForwardDecision {
+    client: DnsQueryOrigin,
+) -> DnsQueryDecision {
     let Some(flags) = message::read_header_flags(query_bytes) else {
-        return AnswerOrForwardDecision::Nothing;
+        return DnsQueryDecision::Nothing;
     };
     // Never answer a response: two servers could otherwise answer each other forever.
     if flags & flag::RESPONSE != 0 {
-        return AnswerOrForwardDecision::Nothing;
+        return DnsQueryDecision::Nothing;
     }
 
     let Some(query) = DnsMessage::parse(query_bytes) else {
         return reject_unparsable_query(query_bytes, flags);
     };
     if let Some(code) = find_rejection_rcode(&query, flags) {
-        return AnswerOrForwardDecision::Answer(build_error_response(&query, code));
+        return DnsQueryDecision::Answer(build_error_response(&query, code));
     }
 
     // A name that cannot be written as text becomes the empty name, which no container has.
@@ -88,7 +88,7 @@ pub fn answer_from_local_names(
     }
 }
 
-fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> AnswerOrForwardDecision {
+fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> DnsQueryDecision {
     let code = if is_standard_query(flags) { rcode::FORMERR } else { rcode::NOTIMP };
     answer_if_built(message::build_header_only_response(query_bytes, code))
 }
@@ -117,8 +117,8 @@ fn answer_name_in_netpipe_domain(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
     bare_name: &str,
-    client: QueryAddressesAndTransport,
-) -> AnswerOrForwardDecision {
+    client: DnsQueryOrigin,
+) -> DnsQueryDecision {
     let Some(found) = find_local_records(view, bare_name, client) else {
         return answer_no_such_name(query);
     };
@@ -135,8 +135,8 @@ fn answer_or_forward_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
     name: &str,
-    client: QueryAddressesAndTransport,
-) -> AnswerOrForwardDecision {
+    client: DnsQueryOrigin,
+) -> DnsQueryDecision {
     // An internal network has no access to the outside, so queries from it are normally not
     // forwarded. Forward them anyway if the client has an engine's or a custom DNS server, which
     // may know more names.
@@ -147,12 +147,12 @@ fn answer_or_forward_name(
     let is_shadowed_type =
         matches!(query.qtype(), TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS);
     if may_forward && !is_shadowed_type && view.is_dotted_container_name(name) {
-        return AnswerOrForwardDecision::Forward;
+        return DnsQueryDecision::Forward;
     }
 
     match find_local_records(view, name, client) {
         Some(found) => answer_known_name(view, query, found, client),
-        None if may_forward => AnswerOrForwardDecision::Forward,
+        None if may_forward => DnsQueryDecision::Forward,
         None => reject_unknown_name(view, query),
     }
 }
@@ -161,20 +161,20 @@ fn answer_known_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
     found: FoundRecords,
-    client: QueryAddressesAndTransport,
-) -> AnswerOrForwardDecision {
+    client: DnsQueryOrigin,
+) -> DnsQueryDecision {
     let yields_to_docker = found.yields_to_docker(view);
     let Some(answer) = build_authoritative_response(query, &found.records, client, found.ttl)
     else {
-        return AnswerOrForwardDecision::Nothing;
+        return DnsQueryDecision::Nothing;
     };
 
     if yields_to_docker {
-        AnswerOrForwardDecision::AfterDocker(answer)
+        DnsQueryDecision::AfterDocker(answer)
     } else if found.competing_subnets.is_empty() {
-        AnswerOrForwardDecision::Answer(answer)
+        DnsQueryDecision::Answer(answer)
     } else {
-        AnswerOrForwardDecision::UnlessDocker(answer, found.competing_subnets)
+        DnsQueryDecision::UnlessDocker(answer, found.competing_subnets)
     }
 }
 
@@ -183,32 +183,28 @@ fn answer_known_name(
 fn reject_unknown_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
-) -> AnswerOrForwardDecision {
+) -> DnsQueryDecision {
     if view.has_tenant_network() {
         // Answer REFUSED, so that the client tries its next server: the container may have outbound
         // access that netpipe does not know about.
-        return AnswerOrForwardDecision::Answer(build_error_response(query, rcode::REFUSED));
+        return DnsQueryDecision::Answer(build_error_response(query, rcode::REFUSED));
     }
     answer_no_such_name(query)
 }
 
-fn answer_no_such_name(query: &DnsMessage<'_>) -> AnswerOrForwardDecision {
-    AnswerOrForwardDecision::Answer(build_negative_response(
-        query,
-        rcode::NXDOMAIN,
-        DEFAULT_TTL_SECS,
-    ))
+fn answer_no_such_name(query: &DnsMessage<'_>) -> DnsQueryDecision {
+    DnsQueryDecision::Answer(build_negative_response(query, rcode::NXDOMAIN, DEFAULT_TTL_SECS))
 }
 
-fn answer_if_built(response: Option<Vec<u8>>) -> AnswerOrForwardDecision {
+fn answer_if_built(response: Option<Vec<u8>>) -> DnsQueryDecision {
     match response {
-        Some(response) => AnswerOrForwardDecision::Answer(response),
-        None => AnswerOrForwardDecision::Nothing,
+        Some(response) => DnsQueryDecision::Answer(response),
+        None => DnsQueryDecision::Nothing,
     }
 }
 
 struct FoundRecords {
-    records: Vec<TypeAndRdata>,
+    records: Vec<TypedRdata>,
     /// Whether the name belongs to containers in other networks than the client's.
     engine_may_shadow: bool,
     /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
@@ -219,7 +215,7 @@ struct FoundRecords {
 }
 
 impl FoundRecords {
-    fn uncontested(records: Vec<TypeAndRdata>) -> Self {
+    fn uncontested(records: Vec<TypedRdata>) -> Self {
         Self {
             records,
             engine_may_shadow: false,
@@ -238,7 +234,7 @@ impl FoundRecords {
 fn find_local_records(
     view: &NamesVisibleToClient<'_>,
     name: &str,
-    client: QueryAddressesAndTransport,
+    client: DnsQueryOrigin,
 ) -> Option<FoundRecords> {
     if let Some(address) = parse_reverse_dns_name(name) {
         let (container, network) = view.reverse_lookup(address)?;
@@ -290,10 +286,10 @@ fn find_shuffled_address_records(
 pub fn build_hosts_file_response(
     hosts: &HostsFileCache,
     query: &DnsMessage<'_>,
-    client: QueryAddressesAndTransport,
+    client: DnsQueryOrigin,
 ) -> Option<Vec<u8>> {
     let name = query.qname()?;
-    let records: Vec<TypeAndRdata> = match query.qtype() {
+    let records: Vec<TypedRdata> = match query.qtype() {
         TYPE_A | TYPE_AAAA => {
             let addresses = hosts.addresses_for_name(&name)?;
             addresses.iter().copied().map(address_to_rdata).collect()
@@ -301,7 +297,7 @@ pub fn build_hosts_file_response(
         TYPE_PTR => {
             let address = parse_reverse_dns_name(&name)?;
             let data = message::encode_name(hosts.name_for_address(address)?)?;
-            vec![TypeAndRdata::new(TYPE_PTR, data)]
+            vec![TypedRdata::new(TYPE_PTR, data)]
         }
         _ => return None,
     };
@@ -363,8 +359,8 @@ fn build_negative_response(query: &DnsMessage<'_>, code: u16, ttl: u32) -> Vec<u
 /// that the client accepts.
 fn build_authoritative_response(
     query: &DnsMessage<'_>,
-    records: &[TypeAndRdata],
-    client: QueryAddressesAndTransport,
+    records: &[TypedRdata],
+    client: DnsQueryOrigin,
     ttl: u32,
 ) -> Option<Vec<u8>> {
     let mut answers = encode_records_of_type(records, query.qtype(), ttl);
@@ -387,7 +383,7 @@ mod tests {
     use super::super::message::tests::build_query;
     use super::super::message::{HEADER_BYTES, rcode};
     use super::super::{MapEditKind, NameRecord, NameTable, NamesVisibleToClient};
-    use super::{AnswerOrForwardDecision, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA};
+    use super::{DnsQueryDecision, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA};
     use netpipe_host::dns::server::build_probe_query;
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
@@ -395,14 +391,14 @@ mod tests {
     fn answer_from_table(
         names: &NameTable,
         question: &[u8],
-        client: super::QueryAddressesAndTransport,
-    ) -> AnswerOrForwardDecision {
+        client: super::DnsQueryOrigin,
+    ) -> DnsQueryDecision {
         let view = NamesVisibleToClient::for_address(names, client.address, client.server);
         super::answer_from_local_names(&view, question, client)
     }
 
-    fn sample_client(by_tcp: bool) -> super::QueryAddressesAndTransport {
-        super::QueryAddressesAndTransport {
+    fn sample_client(by_tcp: bool) -> super::DnsQueryOrigin {
+        super::DnsQueryOrigin {
             address: [10, 0, 0, 2].into(),
             server: "10.0.0.1/24".parse().unwrap(),
             by_tcp,
@@ -443,7 +439,7 @@ mod tests {
     #[track_caller]
     fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
         match answer_from_table(names, question, sample_client(by_tcp)) {
-            AnswerOrForwardDecision::Answer(response) => response,
+            DnsQueryDecision::Answer(response) => response,
             other => panic!("{other:?}"),
         }
     }
@@ -471,7 +467,7 @@ mod tests {
             );
             let other =
                 answer_from_table(&names, &build_query("other", kind, None), sample_client(false));
-            assert_eq!(other, AnswerOrForwardDecision::Forward);
+            assert_eq!(other, DnsQueryDecision::Forward);
         }
     }
 
@@ -579,7 +575,7 @@ mod tests {
     fn corrupted_queries_do_not_panic() {
         let names = NameTable::default();
         let question = build_probe_query();
-        let AnswerOrForwardDecision::Answer(response) =
+        let DnsQueryDecision::Answer(response) =
             answer_from_table(&names, &question, sample_client(false))
         else {
             panic!("it knows itself");
@@ -588,7 +584,7 @@ mod tests {
 
         assert_eq!(
             answer_from_table(&names, &response, sample_client(false)),
-            AnswerOrForwardDecision::Nothing
+            DnsQueryDecision::Nothing
         );
 
         for offset in 0..question.len() {

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use crate::multimap::{MapEditKind, MultiMap};
-use crate::name_record::{InterfaceHashesAndMetric, NameRecord};
+use crate::name_record::{NameRecord, NameRecordInterface};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 
@@ -107,7 +107,7 @@ fn tasks_name_record(
         alias_of: Some(backend.owner.target.to_string()),
         is_service: false,
         is_behind_router: true,
-        interface: InterfaceHashesAndMetric::default(),
+        interface: NameRecordInterface::default(),
         segment: None,
         original_case: None,
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::dry_run;
 use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_plan::router::stale::VacatedAndTakenAddresses;
+use netpipe_plan::router::stale::AddressOwnerChanges;
 use netpipe_sys::conntrack;
 use netpipe_sys::firewall::{NftSet, NftTable, NftTablePatch, NftValue, OpenNftTable, SetElement};
 use netpipe_sys::netlink::{KernelError, KernelResult};
@@ -24,7 +24,7 @@ use netpipe_sys::netns::Netns;
 /// addresses that have changed owner.
 pub(super) fn patch_nft_table_and_purge_old_ips(
     patch: &NftTablePatch,
-    stale: &VacatedAndTakenAddresses,
+    stale: &AddressOwnerChanges,
 ) -> Result<()> {
     // Delete conntrack entries first, or an address's next owner would receive replies meant for
     // the previous owner. If this process died after the patch instead, the table would look up to

@@ -24,11 +24,13 @@ use crate::recorded_lease::lease_to_server_reply;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::dhcp_step::{
-    AcceptRaConfig, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep, parse_colon_hex,
+    AcceptRaConfig, DhcpClientIdentity, DhcpStep, DynamicAddressRequest, parse_colon_hex,
 };
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_spec::{IfName, Mac, OvsdbRemote};
-use netpipe_sys::dhcp::{self, Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, DhcpOrSlaacResult};
+use netpipe_sys::dhcp::{
+    self, Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, DynamicAddressResponse,
+};
 use netpipe_sys::dhcp6::{self, Dhcp6Binding, Dhcp6ClientConfig};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
@@ -48,7 +50,7 @@ const RTPROT_RA: u8 = 9;
 
 /// The result of a DHCP request that got no reply but was allowed to continue.
 #[derive(Debug)]
-pub enum KeptLeaseOrNoReplyError {
+pub enum UnansweredDhcpOutcome {
     /// The recorded lease was reused, and has been added to the acquired leases.
     Kept(Box<AddressLease>),
     /// The request ended without an address.
@@ -56,13 +58,13 @@ pub enum KeptLeaseOrNoReplyError {
 }
 
 enum Reply {
-    Answered(DhcpOrSlaacResult),
+    Answered(DynamicAddressResponse),
     /// No server answered, and the recorded lease may be reused.
     Silence,
 }
 
 impl Reply {
-    fn from_answer(answer: Option<DhcpOrSlaacResult>) -> Self {
+    fn from_answer(answer: Option<DynamicAddressResponse>) -> Self {
         answer.map_or(Self::Silence, Self::Answered)
     }
 }
@@ -71,12 +73,12 @@ impl Reply {
 struct Fallback {
     lease: AddressLease,
     /// The lease in the form of a server's answer.
-    answer: DhcpOrSlaacResult,
+    answer: DynamicAddressResponse,
 }
 
 impl Fallback {
     /// Returns the request's previous lease, if that may be reused and lasts long enough.
-    fn for_request(request: &DhcpOrSlaacRequest) -> Option<Self> {
+    fn for_request(request: &DynamicAddressRequest) -> Option<Self> {
         let lease = request.previous_lease.as_ref()?;
         let has_time_left =
             u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs();
@@ -115,17 +117,17 @@ impl Executor<'_> {
         }
     }
 
-    pub fn acquired_leases(&self) -> Vec<DhcpOrSlaacResult> {
+    pub fn acquired_leases(&self) -> Vec<DynamicAddressResponse> {
         self.acquired_leases.clone()
     }
 
     /// Takes the results of the requests that got no reply but were allowed to continue.
-    pub fn take_unanswered_requests(&mut self) -> Vec<KeptLeaseOrNoReplyError> {
+    pub fn take_unanswered_requests(&mut self) -> Vec<UnansweredDhcpOutcome> {
         std::mem::take(&mut self.unanswered)
     }
 
     /// Adds a lease that was obtained outside this executor, such as by the DHCP renewer.
-    pub fn add_acquired_lease(&mut self, response: DhcpOrSlaacResult) {
+    pub fn add_acquired_lease(&mut self, response: DynamicAddressResponse) {
         self.acquired_leases.push(response);
     }
 
@@ -139,7 +141,7 @@ impl Executor<'_> {
 
     /// Requests a lease, and adds it to the acquired leases. Returns whether a server or router
     /// answered, in which case a rollback must release the lease.
-    fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
+    fn request_lease(&mut self, request: &DynamicAddressRequest) -> Result<bool> {
         // Save the deadline, because a second request after a declined lease has to meet it too.
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
@@ -150,7 +152,7 @@ impl Executor<'_> {
             Err(error)
                 if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
-                self.unanswered.push(KeptLeaseOrNoReplyError::NoAddress(error));
+                self.unanswered.push(UnansweredDhcpOutcome::NoAddress(error));
                 return Ok(false);
             }
             Err(error) => return Err(error),
@@ -162,7 +164,7 @@ impl Executor<'_> {
             self.acquired_leases.push(answer);
         } else if let Some(Fallback { lease, answer }) = fallback {
             self.acquired_leases.push(answer);
-            self.unanswered.push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
+            self.unanswered.push(UnansweredDhcpOutcome::Kept(Box::new(lease)));
             return Ok(false);
         }
         Ok(true)
@@ -172,7 +174,7 @@ impl Executor<'_> {
     /// that the caller can reuse the previous lease.
     fn send_request(
         &mut self,
-        request: &DhcpOrSlaacRequest,
+        request: &DynamicAddressRequest,
         deadline: Instant,
         has_fallback: bool,
     ) -> Result<Reply> {
@@ -181,7 +183,7 @@ impl Executor<'_> {
             LeaseKind::Dhcp6 => self.request_dhcp6_lease(request, deadline, has_fallback)?,
             LeaseKind::Slaac => {
                 let addresses = self.solicit_slaac_addresses(request, deadline)?;
-                Some(DhcpOrSlaacResult::Slaac(addresses))
+                Some(DynamicAddressResponse::Slaac(addresses))
             }
         };
         Ok(Reply::from_answer(answer))
@@ -189,7 +191,10 @@ impl Executor<'_> {
 
     /// Waits until the bridge port forwards, so that requests reach the server. Returns the
     /// deadline for a reply.
-    fn wait_for_port_and_get_deadline(&mut self, request: &DhcpOrSlaacRequest) -> Result<Instant> {
+    fn wait_for_port_and_get_deadline(
+        &mut self,
+        request: &DynamicAddressRequest,
+    ) -> Result<Instant> {
         let start = Instant::now();
         let timeout = Duration::from_secs(request.timeout_secs.into());
         let Some(port) = &request.port else {
@@ -234,10 +239,10 @@ impl Executor<'_> {
     /// previous lease.
     fn request_dhcp4_lease(
         &mut self,
-        request: &DhcpOrSlaacRequest,
+        request: &DynamicAddressRequest,
         deadline: Instant,
         has_fallback: bool,
-    ) -> Result<Option<DhcpOrSlaacResult>> {
+    ) -> Result<Option<DynamicAddressResponse>> {
         let client = &request.client;
         let interrupt = self.interrupt;
         let previous_binding = request.previous_lease.as_ref().and_then(lease_to_dhcp4_binding);
@@ -257,7 +262,7 @@ impl Executor<'_> {
                 dhcp::renewal::renew_lease_now(client_config, &binding, interrupt)
             };
             if let Some(lease) = self.run_in_client_netns(client, renew)? {
-                return Ok(Some(DhcpOrSlaacResult::V4(lease)));
+                return Ok(Some(DynamicAddressResponse::V4(lease)));
             }
 
             // The server may have refused to renew the lease, so neither ask for its address again
@@ -275,7 +280,7 @@ impl Executor<'_> {
                 interrupt,
             )
         })?;
-        Ok(lease.map(DhcpOrSlaacResult::V4))
+        Ok(lease.map(DynamicAddressResponse::V4))
     }
 
     /// Runs `work` in the network namespace from which the DHCP client sends.
@@ -337,12 +342,12 @@ impl Executor<'_> {
     /// Fails if no other lease arrives in time. The declined lease need not be released then.
     pub fn decline_and_request_another(
         &mut self,
-        request: &DhcpOrSlaacRequest,
+        request: &DynamicAddressRequest,
         declined: &Dhcp4Lease,
         pause: Duration,
     ) -> Result<()> {
         self.acquired_leases.retain(
-            |response| !matches!(response, DhcpOrSlaacResult::V4(lease) if lease == declined),
+            |response| !matches!(response, DynamicAddressResponse::V4(lease) if lease == declined),
         );
         self.run_in_client_netns(&request.client, |client_config| {
             dhcp::send_decline(client_config, declined)
@@ -361,10 +366,10 @@ impl Executor<'_> {
     /// the caller can reuse the previous lease.
     fn request_dhcp6_lease(
         &mut self,
-        request: &DhcpOrSlaacRequest,
+        request: &DynamicAddressRequest,
         deadline: Instant,
         has_fallback: bool,
-    ) -> Result<Option<DhcpOrSlaacResult>> {
+    ) -> Result<Option<DynamicAddressResponse>> {
         let client = &request.client;
         let interrupt = self.interrupt;
         let link_index = self.require_ifindex(NetnsSide::Target, &client.dev)?;
@@ -380,7 +385,7 @@ impl Executor<'_> {
             // second.
             let timeout = duration_until(deadline).max(Duration::from_secs(1));
             Ok(dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
-                .map(DhcpOrSlaacResult::V6))
+                .map(DynamicAddressResponse::V6))
         })?
     }
 
@@ -388,7 +393,7 @@ impl Executor<'_> {
     /// from it (SLAAC). Fails if there are none by `deadline`.
     fn solicit_slaac_addresses(
         &mut self,
-        request: &DhcpOrSlaacRequest,
+        request: &DynamicAddressRequest,
         deadline: Instant,
     ) -> Result<Vec<SlaacAddress>> {
         let dev = &request.client.dev;
@@ -412,7 +417,7 @@ impl Executor<'_> {
     }
 
     /// Releases the lease that this executor acquired for `request`. This undoes the request.
-    fn release_acquired_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
+    fn release_acquired_lease(&mut self, request: &DynamicAddressRequest) -> Result<bool> {
         let lease = self
             .acquired_leases
             .iter()
@@ -566,9 +571,9 @@ impl LeaseToRelease {
 
     /// Returns the lease in a server's response, or `None` if it is not a DHCP lease of this
     /// `kind`.
-    fn from_response(response: &DhcpOrSlaacResult, kind: LeaseKind) -> Option<Self> {
+    fn from_response(response: &DynamicAddressResponse, kind: LeaseKind) -> Option<Self> {
         match (response, kind) {
-            (DhcpOrSlaacResult::V4(lease), LeaseKind::Dhcp) => {
+            (DynamicAddressResponse::V4(lease), LeaseKind::Dhcp) => {
                 // The server is off the link if its address differs from the leased one within the
                 // netmask.
                 let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
@@ -576,7 +581,7 @@ impl LeaseToRelease {
                 let router = if is_server_off_link { lease.routers.first().copied() } else { None };
                 Some(Self::V4(Dhcp4Binding::from(lease), router))
             }
-            (DhcpOrSlaacResult::V6(lease), LeaseKind::Dhcp6) => Some(Self::V6(Dhcp6Binding {
+            (DynamicAddressResponse::V6(lease), LeaseKind::Dhcp6) => Some(Self::V6(Dhcp6Binding {
                 address: lease.address,
                 server: lease.server.clone(),
                 // Placeholders: the timers do not matter for a release.

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use crate::dhcp::KeptLeaseOrNoReplyError;
+use crate::dhcp::UnansweredDhcpOutcome;
 use crate::{dry_run, fault_injection, link_local, vlan_notrack};
 use netpipe_base::{Error, NsenterPrefix, Result, ResultExt};
 use netpipe_lookup::router::RouterNetnsHandle;
@@ -17,7 +17,7 @@ use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, TunnelStep, VlanStep, teardown};
 use netpipe_spec::{IfName, PortVlans, Sysctl};
-use netpipe_sys::dhcp::DhcpOrSlaacResult;
+use netpipe_sys::dhcp::DynamicAddressResponse;
 use netpipe_sys::firewall::{ForwardAcceptRule, PortIngressTable};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -46,9 +46,9 @@ pub struct Executor<'a> {
     /// The router namespace that the last router step used, with its name.
     pub(super) router: Option<(String, RouterNetnsHandle)>,
     /// The leases and SLAAC addresses acquired so far.
-    pub(super) acquired_leases: Vec<DhcpOrSlaacResult>,
+    pub(super) acquired_leases: Vec<DynamicAddressResponse>,
     /// The results of the DHCP requests that got no reply but were allowed to continue.
-    pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
+    pub(super) unanswered: Vec<UnansweredDhcpOutcome>,
     /// The deadline for replies to the most recent DHCP request. A retry after a declined lease
     /// keeps this deadline.
     pub(super) dhcp_deadline: Option<Instant>,

@@ -13,7 +13,7 @@ use crate::{Executor, dry_run};
 use netpipe_base::{Error, NsenterPrefix, Result, ResultExt};
 use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::step::HostToTargetVeth;
-use netpipe_plan::{NetnsSide, RouteWithIfName, Step};
+use netpipe_plan::{InterfaceRoute, NetnsSide, Step};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
@@ -253,7 +253,7 @@ impl Executor<'_> {
         Ok(true)
     }
 
-    pub(super) fn add_route(&mut self, new: &RouteWithIfName) -> Result<bool> {
+    pub(super) fn add_route(&mut self, new: &InterfaceRoute) -> Result<bool> {
         let interrupt = self.interrupt;
         let outcome =
             self.with_netlink_and_ifindex(NetnsSide::Target, &new.dev, |netlink, link_index| {
@@ -271,7 +271,7 @@ impl Executor<'_> {
     }
 
     /// Deletes a route in the target, and returns whether it existed.
-    pub(super) fn delete_route(&mut self, old: &RouteWithIfName) -> Result<bool> {
+    pub(super) fn delete_route(&mut self, old: &InterfaceRoute) -> Result<bool> {
         let outcome =
             self.with_netlink_and_ifindex(NetnsSide::Target, &old.dev, |netlink, link_index| {
                 let route = route::Route { link: link_index, ..old.route.clone() };
@@ -303,7 +303,7 @@ fn set_master_error(message: String, error: KernelError) -> Error {
 
 fn route_error(
     verb: &str,
-    RouteWithIfName { dev, route }: &RouteWithIfName,
+    InterfaceRoute { dev, route }: &InterfaceRoute,
     error: KernelError,
 ) -> Error {
     let errno = error.errno;

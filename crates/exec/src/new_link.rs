@@ -12,7 +12,7 @@ use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::ipoib_step::{IpoibChild, IpoibStep};
-use netpipe_plan::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
+use netpipe_plan::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use netpipe_sys::link;
 use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::netlink::{KernelError, KernelResult};
@@ -27,8 +27,8 @@ impl Executor<'_> {
     pub(super) fn create_link_in_target(&mut self, spec: &NewTargetLink) -> Result<bool> {
         // A dummy has no parent, so its index is never used.
         let parent_index = match &spec.spec {
-            DummyOrSubinterfaceSpec::Dummy => Ok(0),
-            DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
+            NewLinkTypeSpec::Dummy => Ok(0),
+            NewLinkTypeSpec::OnNic { parent, .. } => {
                 self.cached_ifindex(NetnsSide::Host, parent)?
             }
         };
@@ -41,8 +41,8 @@ impl Executor<'_> {
         };
 
         let result = parent_index.and_then(|parent_index| match &spec.spec {
-            DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
-            DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
+            NewLinkTypeSpec::Dummy => new_link::add_dummy(self.host, &link),
+            NewLinkTypeSpec::OnNic { mode, sources, .. } => {
                 // The macvlan or ipvlan of a container that has just exited can keep the parent
                 // busy, until the kernel gets round to deleting that link.
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
@@ -131,10 +131,8 @@ fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
     let errno = error.errno;
     let wrapped = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
     let (module, parent) = match kind {
-        DummyOrSubinterfaceSpec::Dummy => ("dummy", None),
-        DummyOrSubinterfaceSpec::OnNic { parent, mode, .. } => {
-            (mode.link_kind().as_str(), Some(parent))
-        }
+        NewLinkTypeSpec::Dummy => ("dummy", None),
+        NewLinkTypeSpec::OnNic { parent, mode, .. } => (mode.link_kind().as_str(), Some(parent)),
     };
 
     // A hint that starts with "or" adds a cause to those that the error already gives.

@@ -7,17 +7,17 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::dhcp::{lease_to_dhcp4_binding, lease_to_dhcp6_binding};
 use netpipe_registry::lease::AddressLease;
-use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
+use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
 /// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address.
 ///
 /// The reply's renew and rebind times are zero, so that renewal starts immediately, and asks any
 /// server.
-pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
+pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DynamicAddressResponse> {
     lease_to_dhcp4_reply(lease)
-        .map(DhcpOrSlaacResult::V4)
-        .or_else(|| lease_to_dhcp6_reply(lease).map(DhcpOrSlaacResult::V6))
+        .map(DynamicAddressResponse::V4)
+        .or_else(|| lease_to_dhcp6_reply(lease).map(DynamicAddressResponse::V6))
 }
 
 fn ip_to_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {

@@ -16,9 +16,9 @@ use crate::stale_flows::StaleFlowFilter;
 use crate::{Executor, access_lists, overlay, shaping, tenant_exit};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::router::stale::StaleRouterEntries;
 use netpipe_plan::router::{NetnsConfigObject, names};
-use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep};
+use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns};
 use netpipe_spec::{IfName, link_creation_group_for_owner_mark};
 use netpipe_sys::firewall::{self, NftFamily, NftTable};
 use netpipe_sys::link::{self, NewVethParams};
@@ -33,7 +33,7 @@ impl Executor<'_> {
     /// nothing.
     pub(super) fn apply_router_step(
         &mut self,
-        location: &HostOrRouterNetns,
+        location: &RouterStepNetns,
         step: &RouterStep,
     ) -> Result<bool> {
         // A new port is a veth pair, whose other end goes into the target, or stays on the host.
@@ -52,10 +52,10 @@ impl Executor<'_> {
         }
 
         match location {
-            HostOrRouterNetns::Host => {
+            RouterStepNetns::Host => {
                 run_step_and_delete_stale_flows(self.host, location, step, peer_netns)
             }
-            HostOrRouterNetns::Router(name) => {
+            RouterStepNetns::Router(name) => {
                 self.apply_step_in_router(name, location, step, peer_netns)
             }
         }
@@ -64,7 +64,7 @@ impl Executor<'_> {
     fn apply_step_in_router(
         &mut self,
         name: &str,
-        location: &HostOrRouterNetns,
+        location: &RouterStepNetns,
         step: &RouterStep,
         peer_netns: Option<&Netns>,
     ) -> Result<bool> {
@@ -96,7 +96,7 @@ impl Executor<'_> {
 /// stale.
 fn run_step_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
-    location: &HostOrRouterNetns,
+    location: &RouterStepNetns,
     step: &RouterStep,
     peer_netns: Option<&Netns>,
 ) -> Result<bool> {
@@ -176,10 +176,10 @@ pub(super) fn apply_step_in_current_netns(
         }
         // A patch's second field says what it makes stale. Stale conntrack flows are deleted by the
         // caller. What is left of the containers that used to have an address is purged here.
-        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Flows(_)) => {
+        RouterStep::PatchTable(patch, StaleRouterEntries::Flows(_)) => {
             patch.apply().map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
-        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(stale)) => {
+        RouterStep::PatchTable(patch, StaleRouterEntries::AddressOwners(stale)) => {
             access_lists::patch_nft_table_and_purge_old_ips(patch, stale)?;
         }
         RouterStep::Exit(step) => return tenant_exit::apply_exit_routing_step(netlink, step),

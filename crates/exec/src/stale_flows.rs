@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::{StaleFlowsAndSetElements, StaleServiceFlows};
+use netpipe_plan::router::stale::{StaleRouterEntries, StaleServiceFlows};
 use netpipe_plan::router::{NetnsConfigObject, PortForward};
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step, TenantExitRoutingStep};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step, TenantExitRoutingStep};
 use netpipe_sys::addr;
 use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};
@@ -37,8 +37,8 @@ impl ConntrackCleanup {
             return None;
         };
         let router = match location {
-            HostOrRouterNetns::Router(name) => Some(name.clone()),
-            HostOrRouterNetns::Host => None,
+            RouterStepNetns::Router(name) => Some(name.clone()),
+            RouterStepNetns::Host => None,
         };
         let flows = StaleFlowFilter::for_step(location, step)?;
         Some(Self { router, flows })
@@ -75,7 +75,7 @@ pub(super) enum StaleFlowFilter {
 impl StaleFlowFilter {
     /// Returns the filter for a step that runs in `netns`, or `None` if the step makes no flow
     /// stale.
-    pub(super) fn for_step(netns: &HostOrRouterNetns, step: &RouterStep) -> Option<Self> {
+    pub(super) fn for_step(netns: &RouterStepNetns, step: &RouterStep) -> Option<Self> {
         match step {
             // Published ports are elements of nftables maps. `before` has the table's elements
             // before the step, and `translated` the newly masqueraded subnets.
@@ -104,15 +104,13 @@ impl StaleFlowFilter {
             }
             // A patch of the services names its stale flows itself. The default value means that
             // there are none.
-            RouterStep::PatchTable(_, StaleFlowsAndSetElements::Flows(stale))
+            RouterStep::PatchTable(_, StaleRouterEntries::Flows(stale))
                 if *stale != StaleServiceFlows::default() =>
             {
                 Some(Self::Services(stale.clone()))
             }
             // A route that a router gains may be that of a new subnet of the tenant.
-            RouterStep::Add(NetnsConfigObject::Route(route))
-                if *netns != HostOrRouterNetns::Host =>
-            {
+            RouterStep::Add(NetnsConfigObject::Route(route)) if *netns != RouterStepNetns::Host => {
                 // Skip routes to a single address and default routes: searching the flows takes
                 // milliseconds, too much for each container's route.
                 let is_default_route = route.to.prefix() == 0;

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::vlan_step::{PortVlanDiff, VlanStep};
 use netpipe_spec::{IfName, PortVlans, VlanId, VlanSet};
-use netpipe_sys::bridge_vlan::{self, PortOrBridgeIndex, Tagging};
+use netpipe_sys::bridge_vlan::{self, Tagging, VlanMemberIndex};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::{fdb, link};
 
@@ -33,7 +33,7 @@ impl Executor<'_> {
             VlanStep::SetPortVlans { port, is_bridge_itself, desired, .. } => {
                 self.cached_ifindex(NetnsSide::Host, port)?.and_then(|index| {
                     let is_bridge = *is_bridge_itself;
-                    let port_index = PortOrBridgeIndex { index, is_bridge };
+                    let port_index = VlanMemberIndex { index, is_bridge };
                     if self.has_created_link(port) {
                         return overwrite_port_vlans(self.host, port_index, desired).map(|()| true);
                     }
@@ -63,7 +63,7 @@ impl Executor<'_> {
 /// Gives a new port exactly `desired`, without reading what it has. A rollback deletes the port.
 fn overwrite_port_vlans(
     netlink: &mut NetlinkSocket,
-    port_index: PortOrBridgeIndex,
+    port_index: VlanMemberIndex,
     desired: &PortVlans,
 ) -> KernelResult<()> {
     let changes = PortVlanDiff {
@@ -80,7 +80,7 @@ fn overwrite_port_vlans(
 /// netlink message fails, the earlier changes are rolled back.
 fn set_port_vlans(
     netlink: &mut NetlinkSocket,
-    port_index: PortOrBridgeIndex,
+    port_index: VlanMemberIndex,
     before: &PortVlans,
     desired: &PortVlans,
 ) -> KernelResult<bool> {
@@ -100,7 +100,7 @@ fn set_port_vlans(
 
 fn apply_port_vlan_diff(
     netlink: &mut NetlinkSocket,
-    port_index: PortOrBridgeIndex,
+    port_index: VlanMemberIndex,
     changes: &PortVlanDiff,
 ) -> KernelResult<()> {
     let PortVlanDiff { to_add: added, to_remove: removed } = changes;

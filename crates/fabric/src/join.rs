@@ -10,7 +10,7 @@ use crate::enrolment::{
     self, EnrolmentOutcome, LockedLocalHost, OutdatedAgentPolicy, UnderlayOptions,
 };
 use crate::protocol::{
-    self, CertRenewalResponse, ControlRequest, JoinCommitOrRollback, JoinHello, JoinOffer,
+    self, CertRenewalResponse, ControlRequest, JoinCommitDecision, JoinHello, JoinOffer,
     JoinRequest, JoinResponse,
 };
 use crate::tls::HostTlsIdentity;
@@ -89,14 +89,14 @@ pub fn join(
     let error = match enrol() {
         Ok(outcome) => {
             // Ignore a send error: the manager keeps the host even if this message is lost.
-            let _ = channel.send(&JoinCommitOrRollback::Done);
+            let _ = channel.send(&JoinCommitDecision::Done);
             return Ok(outcome);
         }
         Err(error) => error,
     };
 
     if is_admitted {
-        let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
+        let remote_rollback = channel.send_and_receive(&JoinCommitDecision::Undo);
         return Err(host.roll_back_after_error(error, remote_rollback));
     }
     // Do not roll back if the manager's response was lost: it may have admitted this host's key, so

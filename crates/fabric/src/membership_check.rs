@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::pki;
-use crate::protocol::{self, ControlRequest, RemovalOrCaChangeReply};
+use crate::protocol::{self, ControlRequest, MembershipCheckReply};
 use crate::token::JoinToken;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::records::membership::FabricMembership;
@@ -23,7 +23,7 @@ const MAX_QUERY_DELAY: Duration = Duration::from_secs(8);
 
 /// Polls the managers for a removal or a CA rotation while one is suspected. It runs on its own
 /// thread, because a manager may be slow.
-pub(super) struct RemovalAndCaPoller {
+pub(super) struct FabricMembershipPoller {
     mode_tx: Sender<PollMode>,
 }
 
@@ -33,7 +33,7 @@ enum PollMode {
     Polling(Vec<SocketAddr>),
 }
 
-impl RemovalAndCaPoller {
+impl FabricMembershipPoller {
     /// Starts the poller's thread, paused. The thread ends after the poller is dropped.
     pub fn start(state_dir: PathBuf) -> Self {
         let (mode_tx, mode_rx) = mpsc::channel();
@@ -117,13 +117,13 @@ fn ask_manager_and_apply_reply(state_dir: &Path, manager: SocketAddr) -> Result<
     let (_channel, reply) =
         protocol::call_first_reachable_manager(&[manager], &identity, trusted, &request)?;
     match reply {
-        RemovalOrCaChangeReply::Unchanged => Ok(()),
-        RemovalOrCaChangeReply::Removed(record) => {
+        MembershipCheckReply::Unchanged => Ok(()),
+        MembershipCheckReply::Removed(record) => {
             let key_digest = pki::PublicKey::from_pair(&identity.key).digest();
             let this_host = RemovedHosts([(key_digest, record)].into());
             removed_hosts::add_to_removed_hosts_file(state_dir, &this_host)
         }
-        RemovalOrCaChangeReply::CaRotated { ca, certificate } => {
+        MembershipCheckReply::CaRotated { ca, certificate } => {
             install_rotated_ca(state_dir, trusted, &ca, certificate)
         }
     }

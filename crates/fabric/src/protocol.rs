@@ -53,7 +53,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The serialised names must stay the same, because hosts with other releases use them too.
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`]
+    /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitDecision`]
     /// follow in turn.
     Join(JoinHello),
     /// Requests a new host certificate. The response is a [`CertRenewalResponse`].
@@ -76,7 +76,7 @@ pub enum ControlRequest {
     #[serde(rename = "Return")]
     Readmit(String, Box<(NodeRecord, VtepRecord)>),
     /// Asks whether the sender was removed or the CA was rotated. `ca` is the digest of the CA that
-    /// the sender trusts. Any controller responds, with a [`RemovalOrCaChangeReply`].
+    /// the sender trusts. Any controller responds, with a [`MembershipCheckReply`].
     #[serde(rename = "Standing")]
     CheckRemovalAndCa { ca: HexBytes32 },
     /// Starts a trial of the record's transport. Sent by a manager; `transport_switch::trial` has
@@ -87,7 +87,7 @@ pub enum ControlRequest {
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum RemovalOrCaChangeReply {
+pub enum MembershipCheckReply {
     Unchanged,
     Removed(HostRemovalRecord),
     /// The CA was rotated. Holds the new CA, and a host certificate issued by it. The CA includes
@@ -159,7 +159,7 @@ pub struct JoinResponse {
 
 /// Step 5 of a join: the host reports whether it could switch to the fabric's store.
 #[derive(Serialize, Deserialize)]
-pub enum JoinCommitOrRollback {
+pub enum JoinCommitDecision {
     Done,
     /// The join failed on the joining host, so the manager must roll it back.
     Undo,

@@ -23,8 +23,8 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The record of a port, direct route or tunnel. Callers take the object's lock, with
-/// [`RecordedPortRouteOrTunnel::lock`], before they change the object.
-pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
+/// [`HostLifecycleRecord::lock`], before they change the object.
+pub trait HostLifecycleRecord: KeyedRecord + Clone {
     /// The message that `gc` prints after finishing an interrupted removal.
     const REMOVED_MESSAGE: &'static str;
 
@@ -159,14 +159,14 @@ pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
 
 pub fn is_record_active_in_this_boot(
     ctx: &Context,
-    record: &impl RecordedPortRouteOrTunnel,
+    record: &impl HostLifecycleRecord,
 ) -> Result<bool> {
     Ok(record.lifecycle().is_active() && is_from_this_boot(ctx, record)?)
 }
 
 /// Returns whether the record was written in the current boot, whatever its state.
 /// `is_valid_in_this_boot` also accepts a tunnel's record from an earlier boot.
-fn is_from_this_boot(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<bool> {
+fn is_from_this_boot(ctx: &Context, record: &impl HostLifecycleRecord) -> Result<bool> {
     Ok(record.lifecycle().boot_id == ctx.boot_id()?)
 }
 
@@ -174,7 +174,7 @@ fn is_from_this_boot(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> 
 /// look missing from this one.
 pub fn reject_record_of_other_netns(
     ctx: &Context,
-    record: &impl RecordedPortRouteOrTunnel,
+    record: &impl HostLifecycleRecord,
 ) -> Result<()> {
     let lifecycle = record.lifecycle();
     require_same_host_netns(ctx, &lifecycle.boot_id, lifecycle.host_cookie)
@@ -197,7 +197,7 @@ pub(crate) fn require_same_host_netns(
 
 /// Writes the record, replacing `previous` from an earlier boot, then runs the steps and marks the
 /// record active. Rolls everything back on failure.
-pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
+pub fn install_port_route_or_tunnel<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     previous: Option<&T>,
@@ -212,7 +212,7 @@ pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
 /// link can carry a packet, while that link's locks are held.
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
-pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn install_with_firewall_guards<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     previous: Option<&T>,
@@ -234,14 +234,14 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
 /// Writes the firewall tables that must exist before the first step. They cover all stored records.
 pub(crate) fn write_tables(
     ctx: &Context,
-    record: &impl RecordedPortRouteOrTunnel,
+    record: &impl HostLifecycleRecord,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<()> {
     write_guards(ctx)?;
     record.prepare_install(ctx)
 }
 
-fn check_new_addresses<T: RecordedPortRouteOrTunnel>(
+fn check_new_addresses<T: HostLifecycleRecord>(
     ctx: &Context,
     previous: Option<&T>,
     record: &T,
@@ -256,7 +256,7 @@ fn check_new_addresses<T: RecordedPortRouteOrTunnel>(
 
 /// Fails if a container has taken an address before the pending record was stored. That record keeps
 /// containers away, so this second check is final.
-pub(crate) fn check_reservation<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn check_reservation<T: HostLifecycleRecord>(
     ctx: &Context,
     previous: Option<&T>,
     record: &T,
@@ -269,7 +269,7 @@ pub(crate) fn check_reservation<T: RecordedPortRouteOrTunnel>(
 
 /// Runs `prepare` and the steps of an object whose pending record is stored, and marks that record
 /// active. Rolls the steps and the record back on failure.
-pub(crate) fn create_reserved<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn create_reserved<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     previous: Option<&T>,
@@ -301,7 +301,7 @@ struct Installation<'a, T> {
     record: &'a T,
 }
 
-impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
+impl<T: HostLifecycleRecord> Installation<'_, T> {
     fn create_and_activate(&self, executor: &mut Executor<'_>, steps: &[Step]) -> Result<T> {
         let ctx = self.ctx;
         executor.run_steps(steps)?;
@@ -338,7 +338,7 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
     }
 }
 
-fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
+fn mark_record_active<T: HostLifecycleRecord>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
     // A tunnel's record survives a reboot even while it is pending, so losing this write in a power
     // failure does no harm, and waiting for the disk is unnecessary.
@@ -353,7 +353,7 @@ fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -
 /// Replaces `record` with `previous`, or deletes `record` if there was no previous version.
 ///
 /// The caller supplies `previous`, whereas `delete_or_revert_record` works it out from the record.
-fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
+fn restore_previous_record<T: HostLifecycleRecord>(
     ctx: &Context,
     record: &T,
     previous: Option<&T>,
@@ -366,7 +366,7 @@ fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
 
 /// Deletes the record of an object that is gone. If a repair was restoring the object after a reboot,
 /// puts back the record from before that repair instead, so that a later repair can try again.
-fn delete_or_revert_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<()> {
+fn delete_or_revert_record<T: HostLifecycleRecord>(ctx: &Context, record: &T) -> Result<()> {
     let lifecycle_before_repair = record.lifecycle().state_before_restore();
     let record_before_repair =
         lifecycle_before_repair.map(|lifecycle| record.with_lifecycle(lifecycle));
@@ -375,7 +375,7 @@ fn delete_or_revert_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: 
 
 /// Returns whether the record can describe an object that exists now. A port's or route's record
 /// must be from this boot, whereas a tunnel's record may be from any boot.
-fn is_valid_in_this_boot<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<bool> {
+fn is_valid_in_this_boot<T: HostLifecycleRecord>(ctx: &Context, record: &T) -> Result<bool> {
     Ok(T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)?)
 }
 
@@ -393,7 +393,7 @@ fn is_valid_in_this_boot<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T
 ///
 /// # Errors
 /// The store or the kernel failed. The record is kept for a later attempt.
-pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
+pub fn finish_or_undo_interrupted_record<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -438,7 +438,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
 pub(crate) fn is_complete_in_kernel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    record: &impl RecordedPortRouteOrTunnel,
+    record: &impl HostLifecycleRecord,
 ) -> Result<bool> {
     match record.plan_creation(ctx, netlink) {
         Ok(steps) => Ok(steps.is_empty()),
@@ -456,7 +456,7 @@ pub(crate) fn is_complete_in_kernel(
 ///
 /// # Errors
 /// A step failed. The record is kept, and calling this again continues the removal.
-pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
+pub fn remove_port_route_or_tunnel<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -476,7 +476,7 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
 /// Plans deleting the object. The plan is empty for a port or route that a reboot has removed,
 /// because whatever now has its name belongs to someone else. A tunnel is recognised by its owner
 /// mark, so its deletion is always planned.
-pub(crate) fn plan_deletion_if_valid<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn plan_deletion_if_valid<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -490,7 +490,7 @@ pub(crate) fn plan_deletion_if_valid<T: RecordedPortRouteOrTunnel>(
 
 /// Deletes the object and its record. A record that was being restored after a reboot is reverted
 /// instead of deleted.
-fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
+fn delete_from_kernel_and_store<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -520,7 +520,7 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
 /// if abandoned.
 ///
 /// Returns the message to print, or `None` if there was nothing to do.
-pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
+pub fn recover_or_delete_abandoned_resource<T: HostLifecycleRecord>(
     ctx: &Context,
     listed_record: &T,
 ) -> Result<Option<&'static str>> {
@@ -554,7 +554,7 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
 /// object is as recorded.
 pub fn describe_kernel_drift_from_record(
     ctx: &Context,
-    record: &impl RecordedPortRouteOrTunnel,
+    record: &impl HostLifecycleRecord,
 ) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     // Each of these checks makes the later ones meaningless, so just the first that applies is
@@ -589,7 +589,7 @@ pub fn describe_kernel_drift_from_record(
     }
 }
 
-pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
+pub fn repair_port_route_or_tunnel<T: HostLifecycleRecord>(
     ctx: &Context,
     listed_record: &T,
 ) -> Result<()> {

@@ -2,7 +2,7 @@
 //! Changes nothing.
 
 use crate::lifecycle::{
-    RecordedPortRouteOrTunnel, is_complete_in_kernel, plan_deletion_if_valid,
+    HostLifecycleRecord, is_complete_in_kernel, plan_deletion_if_valid,
     reject_record_of_other_netns,
 };
 use netpipe_base::Result;
@@ -20,7 +20,7 @@ pub(crate) enum PlannedRecovery {
 }
 
 /// Plans what `lifecycle::finish_or_undo_interrupted_record` does.
-pub(crate) fn plan_recovery<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn plan_recovery<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -41,7 +41,7 @@ pub(crate) fn plan_recovery<T: RecordedPortRouteOrTunnel>(
 }
 
 /// Plans the steps that `lifecycle::remove_port_route_or_tunnel` runs.
-pub(crate) fn plan_removal<T: RecordedPortRouteOrTunnel>(
+pub(crate) fn plan_removal<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,

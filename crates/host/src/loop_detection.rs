@@ -18,7 +18,7 @@ use netpipe_spec::{
 };
 use netpipe_sys::link::{self, BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};
+use netpipe_sys::segment_probe::{self, ProbeEgress};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{bridge_vlan, ovsdb};
 
@@ -116,14 +116,14 @@ pub struct LiveBridge {
     /// The bridge's link. For Open vSwitch this is the bridge's internal interface, with `stp`
     /// taken from the database.
     pub link: Link,
-    pub ports: Vec<PortWithVlansAndIsolation>,
+    pub ports: Vec<LiveBridgePort>,
     /// The VLANs of Open vSwitch's local port, by which probes enter. `None` if it passes every frame, and on Linux.
     pub local_port_vlans: Option<PortVlans>,
 }
 
 /// A bridge port, with the settings that decide which frames it forwards.
 #[derive(Default)]
-pub struct PortWithVlansAndIsolation {
+pub struct LiveBridgePort {
     pub name: String,
     /// The port's kernel link. `None` for an Open vSwitch port.
     pub link: Option<Link>,
@@ -139,7 +139,7 @@ pub struct PortWithVlansAndIsolation {
     pub fabric_network: Option<NetworkName>,
 }
 
-impl PortWithVlansAndIsolation {
+impl LiveBridgePort {
     fn from_ovs_port(port: &ovsdb::OvsPortRow) -> Self {
         let owner = OvsPortOwner::from_port(port);
         Self {
@@ -197,7 +197,7 @@ impl PortWithVlansAndIsolation {
 /// A broadcast to send out of one uplink.
 #[derive(Clone, Copy)]
 struct Probe<'a> {
-    port: &'a PortWithVlansAndIsolation,
+    port: &'a LiveBridgePort,
     vlan: Option<VlanId>,
 }
 
@@ -264,7 +264,7 @@ impl LiveBridge {
         let local_port = row.ports.iter().find(|port| port.name == row.name);
         Self {
             link,
-            ports: row.ports_except_local().map(PortWithVlansAndIsolation::from_ovs_port).collect(),
+            ports: row.ports_except_local().map(LiveBridgePort::from_ovs_port).collect(),
             local_port_vlans: local_port.and_then(ovsdb::OvsPortRow::to_linux_bridge_vlans),
         }
     }
@@ -277,12 +277,12 @@ impl LiveBridge {
         // The ports' VLANs matter only if the bridge filters VLANs.
         let with_vlans = |port: Link| {
             let vlans = vlans_by_port.get(&port.index).filter(|_| link.vlan_filtering);
-            PortWithVlansAndIsolation::from_linux_port(port, vlans.cloned())
+            LiveBridgePort::from_linux_port(port, vlans.cloned())
         };
         Self { ports: ports.into_iter().map(with_vlans).collect(), link, local_port_vlans: None }
     }
 
-    pub fn uplinks(&self) -> impl Iterator<Item = &PortWithVlansAndIsolation> + Clone {
+    pub fn uplinks(&self) -> impl Iterator<Item = &LiveBridgePort> + Clone {
         self.ports.iter().filter(|port| !port.is_container)
     }
 
@@ -290,22 +290,19 @@ impl LiveBridge {
     pub fn uplinks_forwarding_vlan(
         &self,
         vlan: Option<VlanId>,
-    ) -> impl Iterator<Item = &PortWithVlansAndIsolation> {
+    ) -> impl Iterator<Item = &LiveBridgePort> {
         self.uplinks().filter(move |port| port.may_forward() && port.carries_vlan(vlan))
     }
 
     /// Returns the ports that can be part of a loop in `vlan`.
-    pub fn loop_ports(
-        &self,
-        vlan: Option<VlanId>,
-    ) -> impl Iterator<Item = &PortWithVlansAndIsolation> {
+    pub fn loop_ports(&self, vlan: Option<VlanId>) -> impl Iterator<Item = &LiveBridgePort> {
         let ports = self.ports.iter();
         ports.filter(move |port| port.may_be_in_loop() && port.carries_vlan(vlan))
     }
 
     /// Notes which routers' ports lead to other hosts, so that probes include them.
     pub fn note_fabric_ports(&mut self, ctx: &Context) -> Result<()> {
-        let is_routers = |port: &PortWithVlansAndIsolation| names::is_vlan_link_ifname(&port.name);
+        let is_routers = |port: &LiveBridgePort| names::is_vlan_link_ifname(&port.name);
         if ctx.fabric_overlay().is_some() && self.ports.iter().any(is_routers) {
             for (name, spec) in ctx.registry()?.readable_networks()? {
                 if spec.is_carried_by_fabric() {
@@ -327,15 +324,15 @@ impl LiveBridge {
     /// vSwitch the probe is sent on the bridge's internal interface, and flooded from there.
     pub fn probe_egress<'a>(
         &'a self,
-        port: &'a PortWithVlansAndIsolation,
+        port: &'a LiveBridgePort,
         vlan: Option<VlanId>,
-    ) -> ProbeLinkAndVlanTag<'a> {
+    ) -> ProbeEgress<'a> {
         // A Linux port that is an untagged member of the VLAN sends its frames without a tag.
         let tag = match (&port.link, &port.vlans) {
             (Some(_), Some(port_vlans)) => vlan.filter(|id| port_vlans.tagged.contains(*id)),
             _ => vlan,
         };
-        ProbeLinkAndVlanTag {
+        ProbeEgress {
             // An Open vSwitch port has no `link` here, so the bridge's own interface stands in.
             link: port.link.as_ref().unwrap_or(&self.link),
             tag,
@@ -379,9 +376,9 @@ impl LiveBridge {
     }
 
     /// Returns whether `port` carries `vlan`, and another uplink can forward that VLAN's frames to it.
-    fn can_loop(&self, port: &PortWithVlansAndIsolation, vlan: Option<VlanId>) -> bool {
+    fn can_loop(&self, port: &LiveBridgePort, vlan: Option<VlanId>) -> bool {
         // Two isolated ports do not forward to each other, so they cannot form a loop.
-        let forwards_to_port = |other: &PortWithVlansAndIsolation| {
+        let forwards_to_port = |other: &LiveBridgePort| {
             other.name != port.name && !(other.is_isolated && port.is_isolated)
         };
         port.carries_vlan(vlan) && self.loop_ports(vlan).any(forwards_to_port)
@@ -431,7 +428,7 @@ impl LiveBridge {
         // The fabric comes first, and then the port whose probe has returned.
         let mut ports = Vec::from_iter(self.loop_ports(vlan));
         ports.sort_by_key(|other| (other.fabric_network.is_none(), other.name != port.name));
-        let label = |port: &&PortWithVlansAndIsolation| match &port.fabric_network {
+        let label = |port: &&LiveBridgePort| match &port.fabric_network {
             Some(network) => Path::Fabric(network).to_string(),
             None => format!("`{}`", escape_and_truncate(&port.name)),
         };
@@ -469,18 +466,16 @@ impl LiveBridge {
 
 #[cfg(test)]
 mod tests {
-    use super::{LiveBridge, MAX_PROBED_VLANS, PortVlans, PortWithVlansAndIsolation};
+    use super::{LiveBridge, LiveBridgePort, MAX_PROBED_VLANS, PortVlans};
 
     /// Returns the VLANs that would be probed on a bridge whose ports have these trunks and
     /// isolation flags.
     fn list_probed_vlans(ports: &[(&str, bool)]) -> Vec<u16> {
-        let ports = ports.iter().enumerate().map(|(index, (trunk, is_isolated))| {
-            PortWithVlansAndIsolation {
-                name: index.to_string(),
-                vlans: Some(PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() }),
-                is_isolated: *is_isolated,
-                ..PortWithVlansAndIsolation::default()
-            }
+        let ports = ports.iter().enumerate().map(|(index, (trunk, is_isolated))| LiveBridgePort {
+            name: index.to_string(),
+            vlans: Some(PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() }),
+            is_isolated: *is_isolated,
+            ..LiveBridgePort::default()
         });
         let bridge = LiveBridge { ports: ports.collect(), ..LiveBridge::default() };
         bridge.list_probes().iter().map(|probe| probe.vlan.unwrap().get()).collect()

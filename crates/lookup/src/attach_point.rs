@@ -15,12 +15,12 @@ pub fn is_bridge_owner_mark(mark: &str) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExistingOrMissingBridge {
+pub enum RequestedBridge {
     Existing(Link),
     Missing(IfName),
 }
 
-impl ExistingOrMissingBridge {
+impl RequestedBridge {
     /// Returns the bridge's primary name in the kernel. Firewall rules do not match alternative
     /// names.
     pub fn name(&self) -> &str {
@@ -42,7 +42,7 @@ impl ExistingOrMissingBridge {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachPoint {
-    Bridge(ExistingOrMissingBridge),
+    Bridge(RequestedBridge),
     /// A NIC that gets a macvlan or ipvlan.
     OnNic(Box<ParentNic>),
     /// A NIC that is moved into the target, or that gets an IPoIB child.
@@ -73,12 +73,10 @@ impl AttachPoint {
     /// with VLANs, that is the topmost link that exists.
     pub fn host_link(&self) -> Option<&Link> {
         match self {
-            Self::Bridge(ExistingOrMissingBridge::Existing(link)) | Self::Nic(_, link) => {
-                Some(link)
-            }
+            Self::Bridge(RequestedBridge::Existing(link)) | Self::Nic(_, link) => Some(link),
             Self::OnNic(nic) => Some(nic.topmost_existing_link()),
             Self::Ovs(bridge) => bridge.link.as_ref(),
-            Self::Bridge(ExistingOrMissingBridge::Missing(_))
+            Self::Bridge(RequestedBridge::Missing(_))
             | Self::Router(_)
             | Self::Nothing
             | Self::Veth => None,
@@ -115,7 +113,7 @@ pub fn resolve_from_link_spec(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     cached_link: Option<Option<Link>>,
-    ovs_options: &ovs::OvsdbAddressAndInterrupt<'_>,
+    ovs_options: &ovs::OvsdbConnectOptions<'_>,
 ) -> Result<AttachPoint> {
     let name = &spec.name;
     match spec.kind {
@@ -143,7 +141,7 @@ fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<Atta
     let name = &spec.name;
     match (host_link, spec.kind) {
         (Some(link), None | Some(LinkKind::Bridge)) if link.is_bridge() => {
-            Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
+            Ok(AttachPoint::Bridge(RequestedBridge::Existing(link)))
         }
         (Some(link), Some(LinkKind::Bridge)) => {
             let kind = link.kind.unwrap_or_else(|| "network interface".into());
@@ -158,10 +156,10 @@ fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<Atta
             nic_to_attach_point(link, kind.unwrap_or(default_kind))
         }
         (None, Some(LinkKind::Bridge)) => {
-            Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name.clone())))
+            Ok(AttachPoint::Bridge(RequestedBridge::Missing(name.clone())))
         }
         (None, None) if name.as_str().starts_with("br") => {
-            Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name.clone())))
+            Ok(AttachPoint::Bridge(RequestedBridge::Missing(name.clone())))
         }
         (None, _) => Err(link_not_found_error(spec)),
     }

@@ -15,13 +15,13 @@ use netpipe_sys::netns;
 /// Identifies the processes in a container's network namespace, without keeping the namespace
 /// alive.
 #[derive(Debug, Clone)]
-pub struct NetnsInodeAndMainPid {
+pub struct ContainerProcessSelector {
     pub netns_inode: u64,
     /// The container's first process, if its engine has reported it.
     pub main_pid: Option<u32>,
 }
 
-impl NetnsInodeAndMainPid {
+impl ContainerProcessSelector {
     /// Returns whether the container, or another container that shares its namespace, such as a VPN
     /// sidecar, has `NET_ADMIN`. This may scan all of `/proc`.
     pub fn has_net_admin(&self) -> bool {

@@ -15,9 +15,7 @@ use netpipe_spec::{
 };
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{
-    self, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsdbClient,
-};
+use netpipe_sys::ovsdb::{self, OvsBridgeQueryResult, OvsBridgeRow, OvsInterfaceRow, OvsdbClient};
 use netpipe_sys::route::route_get;
 use netpipe_sys::signal::Interrupt;
 
@@ -45,7 +43,7 @@ pub fn is_db_given_or_present(configured: Option<&OvsdbRemote>) -> bool {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct OvsdbAddressAndInterrupt<'a> {
+pub struct OvsdbConnectOptions<'a> {
     /// The database address from `--ovs-db`, if given.
     pub configured_address: Option<&'a OvsdbRemote>,
     pub interrupt: &'a Interrupt,
@@ -79,7 +77,7 @@ impl OvsBridge {
 fn may_be_ovs_bridge(
     spec: &LinkSpec,
     host_link: Option<&Link>,
-    options: &OvsdbAddressAndInterrupt<'_>,
+    options: &OvsdbConnectOptions<'_>,
 ) -> bool {
     match (spec.kind, host_link) {
         (Some(LinkKind::Ovs), _) => true,
@@ -98,7 +96,7 @@ pub fn resolve_link_spec_as_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     host_link: Option<&Link>,
-    options: &OvsdbAddressAndInterrupt<'_>,
+    options: &OvsdbConnectOptions<'_>,
 ) -> Result<Option<OvsBridge>> {
     let LinkSpec { kind, name } = spec;
     if !may_be_ovs_bridge(spec, host_link, options) {
@@ -182,7 +180,7 @@ pub fn may_be_internal_port(link: &Link) -> bool {
 }
 
 /// Returns the bridge's datapath type, or the type to use if the bridge is yet to be created.
-fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<String>> {
+fn resolve_datapath_type(facts: &OvsBridgeQueryResult) -> Result<Option<String>> {
     match &facts.bridge {
         Some(bridge) => Ok(Some(bridge.datapath_type.clone()).filter(|kind| !kind.is_empty())),
         None => choose_datapath_type(facts, None),
@@ -194,7 +192,7 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<Str
 ///
 /// `None` means Open vSwitch's default, the kernel datapath.
 pub fn choose_datapath_type(
-    facts: &OvsBridgeAndDatapathTypes,
+    facts: &OvsBridgeQueryResult,
     requested: Option<OvsDatapath>,
 ) -> Result<Option<String>> {
     let is_supported =

@@ -14,7 +14,7 @@ use std::time::Duration;
 use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
-use crate::net_admin::NetnsInodeAndMainPid;
+use crate::net_admin::ContainerProcessSelector;
 use netpipe_base::{Error, ErrorKind, NsenterPrefix, Result, ResultExt};
 use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, EngineClient};
@@ -240,9 +240,9 @@ impl ResolvedTarget {
 
     /// Returns a handle for finding the processes in the target's namespace, or `None` if the
     /// target is not a container.
-    pub fn container_processes(&self) -> Option<NetnsInodeAndMainPid> {
+    pub fn container_processes(&self) -> Option<ContainerProcessSelector> {
         let netns_inode = nix::sys::stat::fstat(self.netns.as_fd()).ok()?.st_ino;
-        matches!(self.target, Target::Container(_)).then(|| NetnsInodeAndMainPid {
+        matches!(self.target, Target::Container(_)).then(|| ContainerProcessSelector {
             netns_inode,
             // A process found through `sandbox` may be any process in the namespace, so it does not
             // count as the main process.

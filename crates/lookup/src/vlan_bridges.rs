@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::attach_point::is_bridge_owner_mark;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanId, VlanSet};
-use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
+use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
 use netpipe_sys::firewall::{
     FirewallSimulator, IpFamily, NftExpr, NftFamily, NftReadScope, NftTableSnapshot,
 };
@@ -88,7 +88,7 @@ fn read_bridges_and_notrack_ports(
 
 /// Which of a port's untagged frames are exempt from connection tracking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotrackAllOrFragments {
+pub enum ConntrackExemptionScope {
     All,
     /// Only fragments are exempt. The host is in this VLAN, so a bridged packet may be the reply to
     /// a packet that the host has translated.
@@ -100,7 +100,7 @@ pub enum NotrackAllOrFragments {
 pub struct VlanFilteringBridge {
     pub link: Link,
     /// The ports that are exempt from connection tracking, by name.
-    pub ports: BTreeMap<String, NotrackAllOrFragments>,
+    pub ports: BTreeMap<String, ConntrackExemptionScope>,
     /// Whether one of netpipe's VLANs is untagged on one port of the bridge and tagged on some
     /// port.
     pub has_trunk: bool,
@@ -130,7 +130,7 @@ struct BridgeVlanUsage {
 impl BridgeVlanUsage {
     /// Sorts the VLANs of `bridge` by user. `members` are the bridge's ports, and the bridge
     /// itself.
-    fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
+    fn collect(bridge: &Link, links: &[Link], members: &[&PortVlanMembership]) -> Self {
         let has_netpipe_mark = |link: &&Link| {
             link.alias.as_ref().is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
         };
@@ -153,13 +153,13 @@ impl BridgeVlanUsage {
     }
 
     /// Returns which frames are exempt on a port whose untagged frames belong to `vlan`, if any.
-    fn choose_exemption(&self, vlan: VlanId) -> Option<NotrackAllOrFragments> {
+    fn choose_exemption(&self, vlan: VlanId) -> Option<ConntrackExemptionScope> {
         if !self.host.contains(vlan) {
-            return Some(NotrackAllOrFragments::All);
+            return Some(ConntrackExemptionScope::All);
         }
         // The host is in this VLAN, so unfragmented frames stay tracked. Fragments need an
         // exemption only if some port sends them on with a tag.
-        self.tagged.contains(vlan).then_some(NotrackAllOrFragments::Fragments)
+        self.tagged.contains(vlan).then_some(ConntrackExemptionScope::Fragments)
     }
 }
 
@@ -169,7 +169,7 @@ impl VlanFilteringBridge {
     fn from_vlan_memberships(
         bridge: &Link,
         links: &[Link],
-        members: &[BridgePortWithVlans],
+        members: &[PortVlanMembership],
     ) -> Option<Self> {
         let members = Vec::from_iter(members.iter().filter(|member| member.bridge == bridge.index));
         let usage = BridgeVlanUsage::collect(bridge, links, &members);
@@ -258,7 +258,7 @@ pub fn is_bridge_notrack_supported() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::NotrackAllOrFragments::{All, Fragments};
+    use super::ConntrackExemptionScope::{All, Fragments};
     use super::*;
     use netpipe_spec::{PortVlans, VlanId};
 
@@ -267,13 +267,13 @@ mod tests {
     /// - `p1`: the bridge itself, and so the host, in VLAN 1.
     /// - `p2`, `p3` and `p4`: foreign access ports in VLANs 1, 10 and 20.
     /// - `p5`: netpipe's tunnel, a trunk with the VLANs `trunk`.
-    fn list_untracked(trunk: &str) -> Vec<(String, NotrackAllOrFragments)> {
+    fn list_untracked(trunk: &str) -> Vec<(String, ConntrackExemptionScope)> {
         let bridge = Link { index: 1, vlan_filtering: true, ..Link::default() };
         let tunnel = Link { index: 5, alias: Some(OWNER_MARK_PREFIX.into()), ..Link::default() };
         let access = [1, 1, 10, 20].map(|id| PortVlans::for_access_port(VlanId::new(id).unwrap()));
         let trunk = PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() };
         let members = access.into_iter().chain([trunk]).zip(1..).map(|(vlans, index)| {
-            BridgePortWithVlans { index, name: format!("p{index}"), bridge: 1, vlans }
+            PortVlanMembership { index, name: format!("p{index}"), bridge: 1, vlans }
         });
 
         let filtering_bridge = VlanFilteringBridge::from_vlan_memberships(

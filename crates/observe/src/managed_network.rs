@@ -10,7 +10,7 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 use netpipe_tenants::lookup;
 use netpipe_tenants::managed_network::ManagedNetworks;
 
-pub(super) struct TenantOrNatNetwork {
+pub(super) struct ObservedManagedNetwork {
     pub name: NetworkName,
     pub spec: NetworkSpec,
     /// The number of the network's tenant, or `None` for a network without a tenant.
@@ -18,12 +18,12 @@ pub(super) struct TenantOrNatNetwork {
 }
 
 #[derive(Default)]
-pub(super) struct TenantAndNatNetworkList(pub Vec<TenantOrNatNetwork>);
+pub(super) struct ObservedManagedNetworks(pub Vec<ObservedManagedNetwork>);
 
-impl TenantAndNatNetworkList {
+impl ObservedManagedNetworks {
     pub fn read(ctx: &Context) -> Result<Self> {
         let ManagedNetworks { networks, tenants, .. } = lookup::read_managed_networks(ctx)?;
-        let managed = networks.into_iter().map(|(name, spec)| TenantOrNatNetwork {
+        let managed = networks.into_iter().map(|(name, spec)| ObservedManagedNetwork {
             tenant_number: spec.tenant.as_ref().and_then(|tenant| tenants.get(tenant)).copied(),
             name,
             spec,
@@ -31,7 +31,7 @@ impl TenantAndNatNetworkList {
         Ok(Self(managed.collect()))
     }
 
-    pub fn find_by_name(&self, name: &NetworkName) -> Option<&TenantOrNatNetwork> {
+    pub fn find_by_name(&self, name: &NetworkName) -> Option<&ObservedManagedNetwork> {
         self.0.iter().find(|network| network.name == *name)
     }
 
@@ -39,22 +39,26 @@ impl TenantAndNatNetworkList {
         self.0.iter().filter_map(|network| network.spec.tenant.as_ref()).collect()
     }
 
-    pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&TenantOrNatNetwork> {
+    pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&ObservedManagedNetwork> {
         self.0.iter().filter(|network| network.spec.tenant.as_ref() == Some(tenant)).collect()
     }
 
-    pub fn find_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&TenantOrNatNetwork> {
+    pub fn find_by_address(
+        &self,
+        tenant: &TenantName,
+        ip: IpAddr,
+    ) -> Option<&ObservedManagedNetwork> {
         self.networks_of_tenant(tenant).into_iter().find(|network| network.contains_ip(ip))
     }
 
     /// Returns the host-side name of the tenant's uplink, or `None` if all of its networks are
     /// internal.
     pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
-        self.networks_of_tenant(tenant).into_iter().find_map(TenantOrNatNetwork::uplink_name)
+        self.networks_of_tenant(tenant).into_iter().find_map(ObservedManagedNetwork::uplink_name)
     }
 }
 
-impl TenantOrNatNetwork {
+impl ObservedManagedNetwork {
     pub fn contains_ip(&self, ip: IpAddr) -> bool {
         self.spec.subnets.iter().any(|subnet| subnet.contains(ip))
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::{NetnsSide, RouteWithIfName, Step};
+use crate::{InterfaceRoute, NetnsSide, Step};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
@@ -253,7 +253,7 @@ fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Re
     let (on_link, via_gateway): (Vec<_>, Vec<_>) =
         main_table_routes.partition(|spec| spec.via.is_none());
     let add_route_step = |spec: &RouteSpec| {
-        Step::AddRoute(RouteWithIfName { dev: desired.dev.clone(), route: Route::from(*spec) })
+        Step::AddRoute(InterfaceRoute { dev: desired.dev.clone(), route: Route::from(*spec) })
     };
 
     let mut steps = Vec::from_iter(on_link.into_iter().map(add_route_step));
@@ -285,7 +285,7 @@ fn default_route_steps(
 
         let replaced_routes = default_routes_to_replace(&route, desired, netns_state)?;
         steps.extend(replaced_routes.into_iter().map(Step::DelRoute));
-        steps.push(Step::AddRoute(RouteWithIfName { dev: desired.dev.clone(), route }));
+        steps.push(Step::AddRoute(InterfaceRoute { dev: desired.dev.clone(), route }));
     }
     Ok(steps)
 }
@@ -314,7 +314,7 @@ fn default_routes_to_replace(
     new_route: &Route,
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
-) -> Result<Vec<RouteWithIfName>> {
+) -> Result<Vec<InterfaceRoute>> {
     let mut replaced = Vec::new();
     for other_route in &netns_state.routes {
         let is_same_family = other_route.destination.is_ipv4() == new_route.destination.is_ipv4();
@@ -332,7 +332,7 @@ fn default_routes_to_replace(
         let dev = netns_state.link_name(other_route.link).and_then(|name| name.parse().ok());
         match dev {
             Some(dev) if !other_route.multipath => {
-                replaced.push(RouteWithIfName { dev, route: other_route.clone() });
+                replaced.push(InterfaceRoute { dev, route: other_route.clone() });
             }
             _ => return Err(unrestorable_default_route_error(other_route)),
         }

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::addressing::DefaultRouteNextHop;
 use crate::step::policy_routing_step;
-use crate::{PolicyRoutingStep, RouteWithIfName, Step, default_routes};
+use crate::{InterfaceRoute, PolicyRoutingStep, Step, default_routes};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::iproute_edits::{DeletedRule, EditedNextHop, IprouteEdits, RouteEdit};
 use netpipe_registry::record::AttachmentRecord;
@@ -163,7 +163,7 @@ pub fn apply_to_steps(record: &AttachmentRecord, state: &NetnsSnapshot, steps: &
     for route in route::missing_connected_routes(new_addresses, &[]) {
         if edits.find_route(None, route.destination) == Some(EditedNextHop::Deleted) {
             let dev = dev.clone();
-            steps.push(Step::DelRoute(RouteWithIfName { dev, route }));
+            steps.push(Step::DelRoute(InterfaceRoute { dev, route }));
         }
     }
 }
@@ -239,7 +239,7 @@ pub fn plan_removal_of_ended_edits(
         steps.extend(routes.into_iter().cloned().map(|route| {
             let dev = dev.clone();
             match edit.table {
-                None => Step::DelRoute(RouteWithIfName { dev, route }),
+                None => Step::DelRoute(InterfaceRoute { dev, route }),
                 Some(table) => {
                     let route = NonMainTableRoute { table, route };
                     Step::Policy(PolicyRoutingStep::DelRoute { dev, route })

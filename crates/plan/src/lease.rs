@@ -1,7 +1,7 @@
 //! Plans what happens to an attachment when it asks for, gets, renews or gives up a lease.
 //!
-//! The address is not known in advance, so planning has two stages: `dhcp_or_slaac_request_steps`
-//! asks for a lease, and `OldAndNewLeases::plan_steps` leads from the old leases to the new ones.
+//! The address is not known in advance, so planning has two stages: `dynamic_address_request_steps`
+//! asks for a lease, and `LeaseTransition::plan_steps` leads from the old leases to the new ones.
 //! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself.
 
 use std::net::IpAddr;
@@ -12,9 +12,9 @@ use md5::{Digest, Md5};
 use crate::addressing::{self, DefaultRouteNextHop, DesiredIpConfig};
 use crate::lease_dependent_routes::LeaseDependentRoutes;
 use crate::step::dhcp_step::{
-    AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep,
+    AcceptRaConfig, DhcpClientIdentity, DhcpStep, DynamicAddressRequest, ExpiringAddress,
 };
-use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease_dependent_routes};
+use crate::{InterfaceRoute, NetnsSide, Step, default_routes, lease_dependent_routes};
 use netpipe_base::Result;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
@@ -118,7 +118,7 @@ fn is_dhcp_lease(lease: &AddressLease) -> bool {
 
 /// Plans requesting a lease of each of `kinds`. For IPv6, the link first starts to accept router
 /// advertisements.
-pub fn dhcp_or_slaac_request_steps(
+pub fn dynamic_address_request_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
     netns_state: &NetnsSnapshot,
@@ -132,7 +132,7 @@ pub fn dhcp_or_slaac_request_steps(
     }
     for &kind in kinds {
         let previous_lease = record.leasing.leases_of_kind(kind).next().cloned();
-        let request = build_dhcp_or_slaac_request(record, kind, previous_lease);
+        let request = build_dynamic_address_request(record, kind, previous_lease);
         steps.push(Step::Dhcp(DhcpStep::Ask(Box::new(request))));
     }
     steps
@@ -140,15 +140,15 @@ pub fn dhcp_or_slaac_request_steps(
 
 /// Builds a request for a lease. If `previous_lease` is given, the client asks for that lease's
 /// address first.
-pub fn build_dhcp_or_slaac_request(
+pub fn build_dynamic_address_request(
     record: &AttachmentRecord,
     kind: LeaseKind,
     previous_lease: Option<AddressLease>,
-) -> DhcpOrSlaacRequest {
+) -> DynamicAddressRequest {
     let timeout = record.leasing.options.timeout;
     let bridge_port =
         if record.kind == LinkKind::Bridge { record.host_ifname.clone() } else { None };
-    DhcpOrSlaacRequest {
+    DynamicAddressRequest {
         kind,
         client: dhcp_client_identity(record),
         previous_lease,
@@ -183,14 +183,14 @@ pub fn build_accept_ra_config(record: &AttachmentRecord) -> AcceptRaConfig {
     }
 }
 
-pub struct OldAndNewLeases<'a> {
+pub struct LeaseTransition<'a> {
     pub record: &'a AttachmentRecord,
     pub old: &'a [AddressLease],
     pub new: &'a [AddressLease],
     pub netns_state: &'a NetnsSnapshot,
 }
 
-impl OldAndNewLeases<'_> {
+impl LeaseTransition<'_> {
     pub fn plan_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
         steps.extend(self.address_steps(now_secs)?);
@@ -204,9 +204,9 @@ impl OldAndNewLeases<'_> {
     fn route_steps(&self, earlier_steps: &[Step]) -> Result<Vec<Step>> {
         let new_route_steps = self.add_new_route_steps()?;
         let is_wanted =
-            |route: &RouteWithIfName| new_route_steps.contains(&Step::AddRoute(route.clone()));
+            |route: &InterfaceRoute| new_route_steps.contains(&Step::AddRoute(route.clone()));
         let is_deleted_earlier =
-            |route: &RouteWithIfName| earlier_steps.contains(&Step::DelRoute(route.clone()));
+            |route: &InterfaceRoute| earlier_steps.contains(&Step::DelRoute(route.clone()));
 
         let mut steps = Vec::new();
         for route in self.old_routes()? {
@@ -317,7 +317,7 @@ impl OldAndNewLeases<'_> {
 
     /// Lists the link's routes that came from the old leases, including routes that the new leases
     /// have too.
-    fn old_routes(&self) -> Result<Vec<RouteWithIfName>> {
+    fn old_routes(&self) -> Result<Vec<InterfaceRoute>> {
         // Plan adding the old routes, to get them with the same metrics as when they were added.
         let routes = classless_routes_from_leases(self.old);
         let defaults = ipv4_default_routes_from_leases(self.old);
@@ -336,7 +336,7 @@ impl OldAndNewLeases<'_> {
 
     /// Lists the IPv4 default routes through routers that only the old leases name. Routes of any
     /// metric match, because none of them has a router any more.
-    fn stale_default_routes(&self) -> Vec<RouteWithIfName> {
+    fn stale_default_routes(&self) -> Vec<InterfaceRoute> {
         let dev = &self.record.owner.ifname;
         let attachment_link_index = self.netns_state.link(dev).map(|link| link.index);
         let offers_gateway = |leases: &[AddressLease], gateway| {
@@ -353,14 +353,14 @@ impl OldAndNewLeases<'_> {
 
         let stale_routes = self.netns_state.routes.iter().filter(is_stale);
         stale_routes
-            .map(|route| RouteWithIfName { dev: dev.clone(), route: route.clone() })
+            .map(|route| InterfaceRoute { dev: dev.clone(), route: route.clone() })
             .collect()
     }
 }
 
 fn delete_route_step(dev: &IfName, route: Route) -> Step {
     let dev = dev.clone();
-    Step::DelRoute(RouteWithIfName { dev, route })
+    Step::DelRoute(InterfaceRoute { dev, route })
 }
 
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
@@ -405,7 +405,7 @@ fn set_address_step(
 ) -> DhcpStep {
     let valid_secs = lease.remaining_secs(now_secs);
     let preferred_secs = lease.preferred.map(|length| lease.remaining_secs_of(length, now_secs));
-    DhcpStep::SetAddress(AddressWithLifetimes {
+    DhcpStep::SetAddress(ExpiringAddress {
         dev: dev.clone(),
         ip: lease.address,
         valid: valid_secs,

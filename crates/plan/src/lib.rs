@@ -28,7 +28,7 @@ pub mod update;
 pub mod vlan_notrack;
 
 pub use netpipe_registry::record::NetnsSide;
-pub use netpipe_sys::route::RouteWithIfName;
+pub use netpipe_sys::route::InterfaceRoute;
 pub use shaping::ShapingStep;
 pub use step::Step;
 pub use step::dhcp_step::DhcpStep;
@@ -36,7 +36,7 @@ pub use step::host_ip_config_step::HostIpConfigStep;
 pub use step::ovs_step::OvsStep;
 pub use step::physical_nic_step::{NicMovedIntoTarget, PhysicalNicStep};
 pub use step::policy_routing_step::PolicyRoutingStep;
-pub use step::router_step::{HostOrRouterNetns, RouterStep};
+pub use step::router_step::{RouterStep, RouterStepNetns};
 pub use step::tenant_exit_step::TenantExitRoutingStep;
 pub use step::tunnel_step::TunnelStep;
 pub use step::veth_step::{TargetToTargetVeth, VethStep};

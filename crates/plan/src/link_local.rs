@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use crate::router::{NetnsConfigObject, names};
 use crate::step::created_link::OVS_BRIDGE_GROUP;
 use crate::step::nic_subinterface_step::NicSubinterfaceStep;
-use crate::{HostIpConfigStep, HostOrRouterNetns, NetnsSide, RouterStep, Step};
+use crate::{HostIpConfigStep, NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, OWNER_MARK_PREFIX};
@@ -105,7 +105,7 @@ pub fn find_link_gaining_address(step: &Step) -> Option<&IfName> {
     match step {
         Step::AddAddress { side, dev, .. } => (*side == NetnsSide::Host).then_some(dev),
         Step::Lan(HostIpConfigStep::AddAddress { dev, .. }) => Some(dev),
-        Step::Router(HostOrRouterNetns::Host, step) => match &**step {
+        Step::Router(RouterStepNetns::Host, step) => match &**step {
             RouterStep::Add(NetnsConfigObject::Address(dev, _)) => Some(dev),
             _ => None,
         },
@@ -121,7 +121,7 @@ pub fn find_affected_link(step: &Step) -> Option<&str> {
     let name = match step {
         Step::DelAddress { side, dev, .. } => (*side == NetnsSide::Host).then_some(dev)?,
         Step::Lan(HostIpConfigStep::DelAddress { dev, .. }) => dev,
-        Step::Router(HostOrRouterNetns::Host, step) => match &**step {
+        Step::Router(RouterStepNetns::Host, step) => match &**step {
             RouterStep::Del(NetnsConfigObject::Address(dev, _)) => dev,
             _ => return None,
         },

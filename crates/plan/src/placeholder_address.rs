@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::router::names::build_ip_network;
-use crate::{RouteWithIfName, Step};
+use crate::{InterfaceRoute, Step};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::LO_DISABLE_IPV6_SYSCTL;
 use netpipe_spec::IfName;
@@ -35,12 +35,12 @@ const LOOPBACK_IFINDEX: u32 = 1;
 
 /// The placeholders that one change of a link needs, collected before any step is planned.
 #[derive(Debug, Default)]
-pub(crate) struct PlaceholderAddressesAndRoutes {
+pub(crate) struct RequiredIpPlaceholders {
     addresses: Vec<IpAddr>,
-    routes: Vec<RouteWithIfName>,
+    routes: Vec<InterfaceRoute>,
 }
 
-impl PlaceholderAddressesAndRoutes {
+impl RequiredIpPlaceholders {
     /// Adds placeholders that keep an address and its subnet reachable.
     pub fn include_address(&mut self, dev: &IfName, address: IpNetwork) {
         if !self.addresses.contains(&address.ip()) {
@@ -59,7 +59,7 @@ impl PlaceholderAddressesAndRoutes {
     pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
         if self.routes.iter().all(|existing| existing.route.destination != route.destination) {
             route.metric = PLACEHOLDER_ROUTE_METRIC;
-            self.routes.push(RouteWithIfName { dev: dev.clone(), route });
+            self.routes.push(InterfaceRoute { dev: dev.clone(), route });
         }
     }
 
@@ -88,7 +88,7 @@ impl PlaceholderAddressesAndRoutes {
         let mut delete_steps = Vec::new();
         for route in leftover_routes.into_iter().cloned() {
             if let Some(route_dev) = find_link_name(route.link, netns_state) {
-                delete_steps.push(Step::DelRoute(RouteWithIfName { dev: route_dev, route }));
+                delete_steps.push(Step::DelRoute(InterfaceRoute { dev: route_dev, route }));
             }
         }
         delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));

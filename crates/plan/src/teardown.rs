@@ -8,7 +8,7 @@ use crate::link_kind::{self, ovs};
 use crate::step::ipoib_step::IpoibStep;
 use crate::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use crate::step::policy_routing_step;
-use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease, port_security};
+use crate::{InterfaceRoute, NetnsSide, Step, default_routes, lease, port_security};
 use netpipe_base::Result;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::nic_link::HostShim;
@@ -68,7 +68,7 @@ pub fn restore_routes_and_sysctls_steps(
 
 fn can_restore_route(
     record: &AttachmentRecord,
-    saved: &RouteWithIfName,
+    saved: &InterfaceRoute,
     netns_state: &NetnsSnapshot,
 ) -> bool {
     let is_link_up = netns_state.link(&saved.dev).is_some_and(|link| link.up);

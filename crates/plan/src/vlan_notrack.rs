@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, NotrackAllOrFragments, VlanFilteringBridge};
+use netpipe_lookup::vlan_bridges::{ConntrackExemptionScope, NOTRACK_TABLE, VlanFilteringBridge};
 use netpipe_spec::Mac;
 use netpipe_sys::firewall::NftExpr::{
     Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
@@ -56,7 +56,7 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
     let mut sets = Vec::new();
     for family in IpFamily::ALL {
         chains.push(build_family_chain(family, &host_macs));
-        for exemption in [NotrackAllOrFragments::All, NotrackAllOrFragments::Fragments] {
+        for exemption in [ConntrackExemptionScope::All, ConntrackExemptionScope::Fragments] {
             let name = bridge_ports_nft_set_name(exemption, family);
             sets.push(NftSet::new(name, &[NftDataType::Link], &[]));
         }
@@ -78,12 +78,12 @@ fn family_chain_name(family: IpFamily) -> &'static str {
     }
 }
 
-fn bridge_ports_nft_set_name(exemption: NotrackAllOrFragments, family: IpFamily) -> &'static str {
+fn bridge_ports_nft_set_name(exemption: ConntrackExemptionScope, family: IpFamily) -> &'static str {
     match (exemption, family) {
-        (NotrackAllOrFragments::All, IpFamily::V4) => "ports4",
-        (NotrackAllOrFragments::All, IpFamily::V6) => "ports6",
-        (NotrackAllOrFragments::Fragments, IpFamily::V4) => "fragments4",
-        (NotrackAllOrFragments::Fragments, IpFamily::V6) => "fragments6",
+        (ConntrackExemptionScope::All, IpFamily::V4) => "ports4",
+        (ConntrackExemptionScope::All, IpFamily::V6) => "ports6",
+        (ConntrackExemptionScope::Fragments, IpFamily::V4) => "fragments4",
+        (ConntrackExemptionScope::Fragments, IpFamily::V6) => "fragments6",
     }
 }
 
@@ -106,7 +106,7 @@ fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> ExemptPorts {
             for (port, exemption) in &bridge.ports {
                 let set_name = bridge_ports_nft_set_name(*exemption, family);
                 elements.insert(SetElement::new(set_name, &[NftValue::Link(port.clone())], &[]));
-                if *exemption == NotrackAllOrFragments::Fragments {
+                if *exemption == ConntrackExemptionScope::Fragments {
                     host_macs.extend(bridge.host_macs.iter().copied());
                 }
             }
@@ -151,10 +151,10 @@ fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
     };
 
     // Frames from a fully exempt port are untracked.
-    let mut rules = vec![vec![is_from_port_with(NotrackAllOrFragments::All), NoTrack, Accept]];
+    let mut rules = vec![vec![is_from_port_with(ConntrackExemptionScope::All), NoTrack, Accept]];
     // On the other ports, frames to the host stay tracked. `host_macs` has the host's MACs that the
     // base chain's `ToOwnMac` does not cover.
     rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
-    rules.push(vec![is_fragment, is_from_port_with(NotrackAllOrFragments::Fragments), NoTrack]);
+    rules.push(vec![is_fragment, is_from_port_with(ConntrackExemptionScope::Fragments), NoTrack]);
     NftChain::new_regular(family_chain_name(family), rules)
 }

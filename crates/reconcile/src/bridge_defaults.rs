@@ -18,7 +18,7 @@ use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
 /// The multicast snooping and connection tracking of all bridges, reconciled as one object.
-pub(super) struct SnoopingAndConntrackObject {
+pub(super) struct ReconciledBridgeDefaults {
     pub kernel_defaults: KernelDefaults,
 }
 
@@ -31,7 +31,7 @@ pub(super) enum KernelDefaults {
     ReportAsDrift,
 }
 
-impl SnoopingAndConntrackObject {
+impl ReconciledBridgeDefaults {
     /// Creates the object through which the agent repairs bridge settings.
     ///
     /// Returns `None` unless the host has a bridge that filters VLANs or whose multicast snooping
@@ -56,7 +56,7 @@ impl SnoopingAndConntrackObject {
     }
 }
 
-impl ReconciledObject for SnoopingAndConntrackObject {
+impl ReconciledObject for ReconciledBridgeDefaults {
     fn label(&self) -> String {
         "bridges".into()
     }

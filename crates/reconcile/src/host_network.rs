@@ -11,7 +11,7 @@ use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, ErrorKind, NsenterPrefix, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
-use netpipe_host::lifecycle::{self, RecordedPortRouteOrTunnel};
+use netpipe_host::lifecycle::{self, HostLifecycleRecord};
 use netpipe_host::ownership;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, tunnel};
@@ -105,7 +105,7 @@ macro_rules! impl_lifecycle_methods {
     };
     (plan_repair: $plan_repair:ident) => {
         fn label(&self) -> String {
-            RecordedPortRouteOrTunnel::display_name(self)
+            HostLifecycleRecord::display_name(self)
         }
 
         fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
@@ -130,7 +130,7 @@ macro_rules! impl_lifecycle_methods {
     };
 }
 
-fn plan_missing_parts(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<Vec<Step>> {
+fn plan_missing_parts(ctx: &Context, record: &impl HostLifecycleRecord) -> Result<Vec<Step>> {
     record.plan_creation(ctx, &mut ctx.open_host_netlink()?)
 }
 

@@ -3,7 +3,7 @@
 //! `netpipe gc` goes through the kinds backwards. It *prunes* objects that have a record but are
 //! abandoned, and removes *orphans*, which have netpipe's owner mark but no record.
 
-use crate::bridge_defaults::SnoopingAndConntrackObject;
+use crate::bridge_defaults::ReconciledBridgeDefaults;
 use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
 use crate::tunnel_firewall::TunnelFirewallObject;
@@ -185,7 +185,7 @@ impl ObjectKind {
 fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
     objects.extend(crate::driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?);
-    if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
+    if let Some(bridge_settings) = ReconciledBridgeDefaults::new_if_needed(ctx)? {
         objects.push(Box::new(bridge_settings));
     }
     if let Some(addresses) = LinkLocalAddressesObject::new_if_needed(ctx)? {

@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::bridge_defaults::{KernelDefaults, SnoopingAndConntrackObject};
+use crate::bridge_defaults::{KernelDefaults, ReconciledBridgeDefaults};
 use crate::kind::ObjectKind;
 use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{
@@ -61,7 +61,7 @@ impl ObjectReconcileOutcome {
     }
 }
 
-struct ObjectWithKind {
+struct ReconcilePassItem {
     kind: ObjectKind,
     object: Box<dyn ReconciledObject>,
 }
@@ -145,7 +145,7 @@ impl Pass<'_> {
         let mut drifted = HashSet::new();
         let objects = self.list_objects()?;
         let total = objects.len();
-        for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+        for (index, ReconcilePassItem { kind, object }) in objects.into_iter().enumerate() {
             self.ctx.interrupt.fail_if_interrupted()?;
             (self.progress)(index, total);
             let diff = compare_object_with_host(&mut self.checker, &*object)?;
@@ -182,7 +182,7 @@ impl Pass<'_> {
     ) -> Result<()> {
         let objects = self.list_objects()?;
         let total = objects.len();
-        for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+        for (index, ReconcilePassItem { kind, object }) in objects.into_iter().enumerate() {
             self.ctx.interrupt.fail_if_interrupted()?;
             (self.progress)(index, total);
             let outcome = match intact.remove(&(kind.as_str(), object.label())) {
@@ -200,7 +200,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    fn list_objects(&mut self) -> Result<Vec<ObjectWithKind>> {
+    fn list_objects(&mut self) -> Result<Vec<ReconcilePassItem>> {
         let mut objects = list_objects_in_scope(self.ctx, self.scope)?;
 
         // Duplicate addresses are found among the listed attachments, and are checked after them.
@@ -265,7 +265,10 @@ fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
 }
 
 /// Lists the objects in `scope`, in the order in which they are repaired.
-fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Vec<ObjectWithKind>> {
+fn list_objects_in_scope(
+    ctx: &Context,
+    scope: ReconcileScope<'_>,
+) -> Result<Vec<ReconcilePassItem>> {
     // List record problems first, so that the records are corrected before the host is made to
     // match them.
     let mut objects = with_kind(ObjectKind::Records, list_record_problems(ctx, scope)?);
@@ -318,7 +321,7 @@ fn list_attachments(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Reconcil
 }
 
 /// Lists the bridges, NAT and routers that a target's attachments use, and then the attachments.
-fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWithKind>> {
+fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ReconcilePassItem>> {
     let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
     let records = &attachment_list.records;
     let mut objects = with_kind(ObjectKind::Bridge, list_bridges_used_by(ctx, records)?);
@@ -362,11 +365,11 @@ fn list_bridges_used_by(ctx: &Context, records: &[AttachmentRecord]) -> Result<R
     Ok(used_bridges)
 }
 
-fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ObjectWithKind> {
-    objects.into_iter().map(|object| ObjectWithKind { kind, object }).collect()
+fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ReconcilePassItem> {
+    objects.into_iter().map(|object| ReconcilePassItem { kind, object }).collect()
 }
 
-fn attachment_records_of(objects: &[ObjectWithKind]) -> Vec<&AttachmentRecord> {
+fn attachment_records_of(objects: &[ReconcilePassItem]) -> Vec<&AttachmentRecord> {
     objects.iter().filter_map(|entry| entry.object.attachment_record()).collect()
 }
 
@@ -435,7 +438,7 @@ fn check_or_repair_bridge_settings(
 ) -> Result<Option<ObjectReconcileOutcome>> {
     let kernel_defaults =
         if should_repair { KernelDefaults::ReportAsDrift } else { KernelDefaults::Tolerate };
-    let settings = Box::new(SnoopingAndConntrackObject { kernel_defaults });
+    let settings = Box::new(ReconciledBridgeDefaults { kernel_defaults });
     let outcome = check_or_repair_object(ctx, checker, ObjectKind::Rules, settings, should_repair)?;
     Ok(outcome.diff.remedy.is_some().then_some(outcome))
 }

@@ -16,7 +16,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentId;
-use netpipe_registry::service::ServiceNameAndVips;
+use netpipe_registry::service::ServiceMembership;
 use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_tenants::services;
 
@@ -24,7 +24,7 @@ use netpipe_tenants::services;
 struct MissingService {
     backend: AttachmentId,
     tenant: TenantName,
-    service: ServiceNameAndVips,
+    service: ServiceMembership,
 }
 
 /// Lists a problem for each service of this host's backends that the store lacks, or has with other
@@ -67,7 +67,7 @@ impl ReconciledObject for MissingService {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let ServiceNameAndVips { name, addresses } = &self.service;
+        let ServiceMembership { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
             None => "the store does not have the service".to_owned(),
             // Repairing another backend has already restored the service.

@@ -14,12 +14,12 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::discovery_listing::ContainerDiscoveryRecord;
-use crate::inherited_settings::InheritedAndOwnSettings;
+use crate::inherited_settings::SettingsInheritanceRecord;
 use crate::iproute_edits::IprouteEdits;
-use crate::lease::DhcpConfigAndLeases;
+use crate::lease::AttachmentDhcpRecord;
 use crate::lifecycle::LifecyclePhase;
 use crate::link_ends::{OriginalNicState, VethPeerRecord, format_alias_with_owner_and_old_name};
-use crate::nic_link::MacvlanOrIpvlanRecord;
+use crate::nic_link::NicSubinterfaceRecord;
 use crate::record::{
     AttachmentId, EngineNetworkMembership, EngineNetworkName, NetnsSide, RECORD_VERSION,
     RecordState, format_owner_mark,
@@ -32,13 +32,13 @@ use netpipe_spec::guard::GuardSetters;
 use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, BridgeOrPortFlag, ComposeIdentity, ComposeName, DnsAlias,
-    EngineProgram, IfName, InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac,
-    Mtu, NetworkName, OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec,
-    StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
+    EngineProgram, IfName, InboundList, IpoibOptions, LinkKind, LinkMode, Mac, MacArg, Mtu,
+    NetworkName, OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress,
+    StoreId, Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
-use netpipe_sys::route::RouteWithIfName;
+use netpipe_sys::route::InterfaceRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
@@ -81,7 +81,7 @@ pub struct AttachmentRecord {
     /// The container's DNS settings. Set on Docker networks when the container starts, and
     /// elsewhere if netpipe must forward to DNS servers other than the host's.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub dns: Option<Box<ContainerDnsNamesAndServers>>,
+    pub dns: Option<Box<ContainerDnsSettings>>,
 
     // --- The namespaces and the store that the link belongs to ---
     /// The cookie of the target's network namespace. Zero if unknown.
@@ -108,7 +108,7 @@ pub struct AttachmentRecord {
     pub vlan: Option<PortVlanMode>,
     /// For a macvlan or ipvlan, its parent link and mode.
     #[serde(rename = "card", skip_serializing_if = "Option::is_none", default)]
-    pub nic: Option<MacvlanOrIpvlanRecord>,
+    pub nic: Option<NicSubinterfaceRecord>,
     /// Whether netpipe enabled VLAN filtering on a bridge that it did not create, only for the sake
     /// of its attachments.
     #[serde(rename = "filters", skip_serializing_if = "std::ops::Not::not", default)]
@@ -156,7 +156,7 @@ pub struct AttachmentRecord {
     pub network: Option<NetworkName>,
     /// The settings that the attachment inherited from its network, if that network has a record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub inherited: Option<Box<InheritedAndOwnSettings>>,
+    pub inherited: Option<Box<SettingsInheritanceRecord>>,
     /// The tenant that owns the attachment's network, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
@@ -221,8 +221,8 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<IpNetwork>,
     /// The DHCP and SLAAC settings, and the addresses obtained by them.
-    #[serde(skip_serializing_if = "DhcpConfigAndLeases::is_empty", default)]
-    pub leasing: DhcpConfigAndLeases,
+    #[serde(skip_serializing_if = "AttachmentDhcpRecord::is_empty", default)]
+    pub leasing: AttachmentDhcpRecord,
     /// Whether the address `auto` was requested, so that netpipe allocated addresses.
     #[serde(default)]
     pub auto: bool,
@@ -275,7 +275,7 @@ pub struct AttachmentRecord {
     pub replaces: Option<Box<AttachmentRecord>>,
     /// The routes and sysctls that the attachment has replaced in the target.
     #[serde(default)]
-    pub saved: SavedRoutesAndSysctls,
+    pub saved: SavedNetnsSettings,
 
     // --- What requested the attachment ---
     /// The topology file or Compose hooks that requested the attachment. `None` for other origins.
@@ -300,10 +300,10 @@ pub struct AttachmentRecord {
 
 /// The target's state that an attachment has replaced, saved so that `detach` can restore it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedRoutesAndSysctls {
+pub struct SavedNetnsSettings {
     /// The default routes of the target's other links that the attachment replaced.
     #[serde(default, with = "stored_format")]
-    pub routes: Vec<RouteWithIfName>,
+    pub routes: Vec<InterfaceRoute>,
     /// The namespace-wide sysctls that the attachment changed, with their previous values.
     #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub sysctls: Vec<Sysctl>,
@@ -311,7 +311,7 @@ pub struct SavedRoutesAndSysctls {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ContainerDnsNamesAndServers {
+pub struct ContainerDnsSettings {
     /// The container's automatic DNS names: its short ID and its hostname. Before Docker has
     /// reported the container's start, the short ID is followed by the container's name, hostname
     /// and aliases. A text that is not a valid DNS name is left out.
@@ -441,7 +441,7 @@ impl AttachmentRecord {
             withheld_names: BTreeSet::new(),
             listing: None,
             addresses: Vec::new(),
-            leasing: DhcpConfigAndLeases::default(),
+            leasing: AttachmentDhcpRecord::default(),
             iproute_edits: IprouteEdits::default(),
             rules: Vec::new(),
             topology: None,
@@ -454,7 +454,7 @@ impl AttachmentRecord {
             restoring: false,
             detaching: false,
             replaces: None,
-            saved: SavedRoutesAndSysctls::default(),
+            saved: SavedNetnsSettings::default(),
         }
     }
 
@@ -492,7 +492,7 @@ impl AttachmentRecord {
             no_port_security: self.port_security == Some(false),
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: peer_addresses.collect(),
-            peer_mac: peer.map(|peer| LiteralOrHashedMac(peer.mac)),
+            peer_mac: peer.map(|peer| MacArg(peer.mac)),
             // The record does not store `--take-default-route`. The user must have passed it if the
             // NIC had a default route on the host before it moved.
             take_default_route: original_routes.any(RawRoute::is_default),
@@ -500,7 +500,7 @@ impl AttachmentRecord {
             dhcp_client_id: dhcp.client_id.clone(),
             dhcp_hostname: dhcp.hostname.clone(),
             dhcp_timeout: dhcp.timeout,
-            mac: Some(LiteralOrHashedMac(self.mac)),
+            mac: Some(MacArg(self.mac)),
             mtu: Some(Mtu(self.mtu)),
             gateways: self.gateways.clone(),
             default_route: self.default_route,

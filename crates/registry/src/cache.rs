@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use ipnetwork::IpNetwork;
 
-use crate::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
+use crate::record_change::{RecordCacheEvent, RecordChange, RecordTransition};
 use crate::{Registry, keys};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX};
@@ -218,7 +218,7 @@ impl UsedIpsByNetwork {
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
-        let RecordChange::Address(name, ip, RecordBeforeAndAfter { now, .. }) = change else {
+        let RecordChange::Address(name, ip, RecordTransition { now, .. }) = change else {
             return;
         };
 

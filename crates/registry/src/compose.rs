@@ -179,12 +179,12 @@ impl ComposeServiceRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkAndIp {
+pub struct NetworkScopedIp {
     pub network: NetworkName,
     pub ip: IpAddr,
 }
 
-impl NetworkAndIp {
+impl NetworkScopedIp {
     pub fn new(network: &NetworkName, ip: IpAddr) -> Self {
         Self { network: network.clone(), ip }
     }
@@ -194,7 +194,7 @@ impl NetworkAndIp {
     }
 }
 
-impl std::fmt::Display for NetworkAndIp {
+impl std::fmt::Display for NetworkScopedIp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} of {}", self.ip, self.network)
     }
@@ -263,8 +263,8 @@ impl Registry<'_> {
         &self,
         before: &ComposeServiceRecord,
         after: &ComposeServiceRecord,
-        to_reserve: &[(NetworkAndIp, String)],
-        to_free: &[NetworkAndIp],
+        to_reserve: &[(NetworkScopedIp, String)],
+        to_free: &[NetworkScopedIp],
     ) -> Result<bool> {
         let guard = RecordGuard::new(before.key(), before)?;
         let mut txn = Txn::unconditional([Op::put(after.key(), encode(after)?)]);
@@ -289,7 +289,7 @@ impl Registry<'_> {
     fn add_compose_reserve_ops<'n>(
         &self,
         service: &ComposeServiceRecord,
-        to_reserve: &'n [(NetworkAndIp, String)],
+        to_reserve: &'n [(NetworkScopedIp, String)],
         txn: &mut Txn,
     ) -> Result<IpsByNetwork<'n>> {
         let mut new_ips = IpsByNetwork::new();
@@ -312,7 +312,7 @@ impl Registry<'_> {
     fn add_compose_free_ops(
         &self,
         service: &ComposeServiceRecord,
-        to_free: &[NetworkAndIp],
+        to_free: &[NetworkScopedIp],
         txn: &mut Txn,
     ) -> Result<()> {
         for address in to_free {

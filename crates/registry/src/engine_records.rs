@@ -21,7 +21,7 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 pub const MAX_NETWORKS_PER_DELETION: usize = 60;
 
 #[derive(Debug, Default)]
-pub struct ComposeAndDockerRecords {
+pub struct ContainerEngineRecords {
     /// The records of Compose provider services. The record of a project's hooks is listed here
     /// too, as a service that owns no resources.
     pub services: Vec<ComposeServiceRecord>,
@@ -34,7 +34,7 @@ pub struct ComposeAndDockerRecords {
     unchanged_guards: Vec<Compare>,
 }
 
-impl ComposeAndDockerRecords {
+impl ContainerEngineRecords {
     /// Returns whether an undecodable record may use the object `name`. That is assumed if its JSON
     /// has a string that is `name` or ends in `:<name>`, as in `net:<name>`.
     pub fn unreadable_records_mention(&self, name: &str) -> bool {
@@ -66,8 +66,8 @@ impl ComposeAndDockerRecords {
 impl Registry<'_> {
     /// Reads the Compose service and Docker network records of one `host`, or of all hosts if
     /// `None`.
-    pub fn engine_records(&self, host: Option<&str>) -> Result<ComposeAndDockerRecords> {
-        let mut records = ComposeAndDockerRecords::default();
+    pub fn engine_records(&self, host: Option<&str>) -> Result<ContainerEngineRecords> {
+        let mut records = ContainerEngineRecords::default();
         records.services = records.read_prefix(
             self,
             host.map_or_else(keys::all_compose_prefix, keys::one_host_compose_prefix),
@@ -88,7 +88,7 @@ impl Registry<'_> {
     pub fn delete_networks_if_unused(
         &self,
         networks: &[(&NetworkName, &NetworkRecord)],
-        engine_records: &ComposeAndDockerRecords,
+        engine_records: &ContainerEngineRecords,
     ) -> Result<bool> {
         let names = Vec::from_iter(networks.iter().map(|(name, _)| *name));
         let mut txn = build_network_delete_txn(&names);

@@ -94,7 +94,7 @@ impl InheritedNetworkSettings {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct InheritedAndOwnSettings {
+pub struct SettingsInheritanceRecord {
     /// The network's settings when the attachment last inherited them.
     pub settings: InheritedNetworkSettings,
     /// The static addresses that were requested in addition to `auto`.
@@ -119,7 +119,7 @@ pub struct InheritedAndOwnSettings {
     pub former_ips: Vec<IpAddr>,
 }
 
-impl InheritedAndOwnSettings {
+impl SettingsInheritanceRecord {
     pub fn new(request: &AttachRequest, network: &NetworkSpec) -> Self {
         // `own_addresses` tells static addresses from those that `auto` chose. Without `auto`,
         // there is nothing to tell apart, so the list stays empty.

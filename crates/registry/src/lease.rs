@@ -127,7 +127,7 @@ impl AddressLease {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DhcpConfigAndLeases {
+pub struct AttachmentDhcpRecord {
     #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty", default)]
     pub requested_kinds: Vec<LeaseKind>,
     /// The kinds of lease that are still being added. Crash recovery removes them.
@@ -150,7 +150,7 @@ pub struct DhcpConfigAndLeases {
     pub no_probe: bool,
 }
 
-impl DhcpConfigAndLeases {
+impl AttachmentDhcpRecord {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -225,11 +225,11 @@ impl AttachmentRecord {
 
 #[cfg(test)]
 mod tests {
-    use super::{AddressLease, DhcpConfigAndLeases, INFINITE_LEASE_SECS, LeaseKind};
+    use super::{AddressLease, AttachmentDhcpRecord, INFINITE_LEASE_SECS, LeaseKind};
 
     #[test]
     fn only_unreleased_dhcp_leases_need_renewal() {
-        let leasing = |kind: &str, has_lease: bool, keep_renewed: bool| -> DhcpConfigAndLeases {
+        let leasing = |kind: &str, has_lease: bool, keep_renewed: bool| -> AttachmentDhcpRecord {
             let lease = serde_json::json!({
                 "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,
                 "seconds": 60, "renew": 30, "rebind": 52,

@@ -10,10 +10,9 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::lease::DhcpConfigAndLeases;
+use crate::lease::AttachmentDhcpRecord;
 use crate::record::{
-    AttachmentId, AttachmentRecord, MAX_OWNER_MARK_BYTES, SavedRoutesAndSysctls,
-    truncate_with_digest,
+    AttachmentId, AttachmentRecord, MAX_OWNER_MARK_BYTES, SavedNetnsSettings, truncate_with_digest,
 };
 use crate::stored_format;
 use netpipe_spec::{IfName, LinkKind, Mac, OWNER_MARK_PREFIX, Sysctl, Target, TrafficShape};
@@ -146,13 +145,13 @@ impl AttachmentRecord {
             mac: peer.mac,
             addresses: peer.addresses.clone(),
             shape: peer.shape,
-            saved: SavedRoutesAndSysctls { routes: Vec::new(), sysctls: peer.saved.clone() },
+            saved: SavedNetnsSettings { routes: Vec::new(), sysctls: peer.saved.clone() },
             peer: Some(this_end),
 
             // The settings that apply only to this end are cleared.
             engine_network: None,
             adding: Vec::new(),
-            leasing: DhcpConfigAndLeases::default(),
+            leasing: AttachmentDhcpRecord::default(),
             auto: false,
             gateways: Vec::new(),
             default_route: false,

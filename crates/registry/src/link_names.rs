@@ -24,12 +24,12 @@ pub struct LinkAltnameCache {
 
 #[derive(Debug, Default)]
 struct LinkNameMaps {
-    by_primary_name: HashMap<IfName, AltnamesAndPvid>,
+    by_primary_name: HashMap<IfName, CachedLinkAttributes>,
     primary_by_altname: HashMap<IfName, IfName>,
 }
 
 #[derive(Debug)]
-struct AltnamesAndPvid {
+struct CachedLinkAttributes {
     altnames: Vec<IfName>,
     /// For a bridge, the VLAN that its ports are in by default.
     pvid: Option<VlanId>,
@@ -47,7 +47,9 @@ impl LinkAltnameCache {
         for altname in &altnames {
             links.primary_by_altname.insert(altname.clone(), name.clone());
         }
-        links.by_primary_name.insert(name, AltnamesAndPvid { altnames, pvid: link.default_pvid });
+        links
+            .by_primary_name
+            .insert(name, CachedLinkAttributes { altnames, pvid: link.default_pvid });
     }
 
     /// Returns whether `name` is the primary name of a link that has been looked up.

@@ -18,7 +18,7 @@ use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord
 use crate::release::attachment_address_keys;
 use crate::reservation::VersionedAddressRecord;
 use crate::reservation_note::ReservationNote;
-use crate::tenant_numbers::UsedOrRetiredTenantNumbers;
+use crate::tenant_numbers::TakenTenantNumbers;
 use crate::{
     AddressConflict, Registry, concurrent_change_error, keys, prefix_unchanged_since_guard,
 };
@@ -361,7 +361,7 @@ impl Registry<'_> {
     pub fn put_networks(
         &self,
         networks: &[(NetworkName, NetworkRecord)],
-        numbers: Option<&UsedOrRetiredTenantNumbers>,
+        numbers: Option<&TakenTenantNumbers>,
         since: Revision,
     ) -> Result<bool> {
         let mut ops = Vec::new();

@@ -15,7 +15,7 @@ use netpipe_sys::link::Link;
 const SHIM_NAME_HASH_BYTES: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MacvlanOrIpvlanRecord {
+pub struct NicSubinterfaceRecord {
     pub mode: NicSubinterfaceMode,
     /// In mode `source`, the MACs whose frames the macvlan accepts.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]

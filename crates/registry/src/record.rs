@@ -11,7 +11,7 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use crate::attachment::{
-    AttachmentRecord, ContainerDnsNamesAndServers, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
+    AttachmentRecord, ContainerDnsSettings, LO_DISABLE_IPV6_SYSCTL, SavedNetnsSettings,
 };
 pub use crate::engine_network::{EngineNetworkMembership, EngineNetworkName};
 use crate::host_address::HostLinkId;

@@ -28,23 +28,23 @@ pub enum RecordCacheEvent<'a> {
 }
 
 pub enum RecordChange<'a> {
-    OwnAttachment(RecordBeforeAndAfter<'a, AttachmentRecord>),
-    OtherAttachment(RecordBeforeAndAfter<'a, AttachmentRecord>),
-    Address(NetworkName, IpAddr, RecordBeforeAndAfter<'a, AddressRecord>),
-    Network(NetworkName, RecordBeforeAndAfter<'a, NetworkRecord>),
-    Service(ServiceId, RecordBeforeAndAfter<'a, ServiceRecord>),
+    OwnAttachment(RecordTransition<'a, AttachmentRecord>),
+    OtherAttachment(RecordTransition<'a, AttachmentRecord>),
+    Address(NetworkName, IpAddr, RecordTransition<'a, AddressRecord>),
+    Network(NetworkName, RecordTransition<'a, NetworkRecord>),
+    Service(ServiceId, RecordTransition<'a, ServiceRecord>),
     /// The drain record of the named host, which stops new connections to that host's backends.
-    Drain(String, RecordBeforeAndAfter<'a, ()>),
+    Drain(String, RecordTransition<'a, ()>),
     /// The record of the ports that are published on every host.
     FabricPorts,
     /// The record of the named host's running agent.
-    Agent(String, RecordBeforeAndAfter<'a, AgentRecord>),
+    Agent(String, RecordTransition<'a, AgentRecord>),
     /// A record of the fabric, such as its settings or a host's enrolment.
     Fabric,
-    Other(RecordBeforeAndAfter<'a, ()>),
+    Other(RecordTransition<'a, ()>),
 }
 
-pub struct RecordBeforeAndAfter<'a, T> {
+pub struct RecordTransition<'a, T> {
     pub before: LazyRecord<'a, T>,
     pub now: LazyRecord<'a, T>,
 }
@@ -65,12 +65,12 @@ impl<'a> RecordChange<'a> {
         now: Option<&'a [u8]>,
     ) -> Self {
         // The raw values, with a decoder that does nothing. `with_record_type` adds a real decoder.
-        let untyped = RecordBeforeAndAfter::new(key, before, now, |_, _| Ok(()));
+        let untyped = RecordTransition::new(key, before, now, |_, _| Ok(()));
 
         if key.starts_with(&keys::one_host_attachments_prefix(own_host)) {
-            Self::OwnAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
+            Self::OwnAttachment(RecordTransition::for_attachment(key, before, now))
         } else if key.starts_with(&keys::all_attachments_prefix()) {
-            Self::OtherAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
+            Self::OtherAttachment(RecordTransition::for_attachment(key, before, now))
         } else if let Some((network, ip)) = keys::parse_network_and_ip(key) {
             Self::Address(network, ip, untyped.with_record_type())
         } else if let Some(name) = keys::parse_network_name(key) {
@@ -91,7 +91,7 @@ impl<'a> RecordChange<'a> {
     }
 }
 
-impl<'a, T> RecordBeforeAndAfter<'a, T> {
+impl<'a, T> RecordTransition<'a, T> {
     fn new(
         key: &'a [u8],
         before: Option<&'a [u8]>,
@@ -107,8 +107,8 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         Self { before, now }
     }
 
-    fn with_record_type<U: DeserializeOwned>(&self) -> RecordBeforeAndAfter<'a, U> {
-        RecordBeforeAndAfter::new(self.now.key, self.before.bytes, self.now.bytes, decode)
+    fn with_record_type<U: DeserializeOwned>(&self) -> RecordTransition<'a, U> {
+        RecordTransition::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
 
     /// Returns the record before and after the change, with `None` where it is absent or
@@ -118,7 +118,7 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
     }
 }
 
-impl<'a> RecordBeforeAndAfter<'a, AttachmentRecord> {
+impl<'a> RecordTransition<'a, AttachmentRecord> {
     pub fn for_attachment(key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
         Self::new(key, before, now, attachment_list::decode_attachment)
     }

@@ -154,7 +154,7 @@ pub(super) struct AddressUniquenessGuards {
 
 pub type NamedNetworkSpecs = [(NetworkName, NetworkSpec)];
 
-pub(super) type RecordsWithNewAddresses<'r> = [(&'r AttachmentRecord, &'r [IpAddr])];
+pub(super) type NewAddressesByAttachment<'r> = [(&'r AttachmentRecord, &'r [IpAddr])];
 
 impl<'a> Registry<'a> {
     /// Adds a cache of the alternative names of this host's links, so that different names for one
@@ -387,7 +387,7 @@ impl<'a> Registry<'a> {
     /// Returns a check for each new address in each other address space of its segment.
     fn plan_uniqueness_checks<'r>(
         &self,
-        new_addresses: &RecordsWithNewAddresses<'r>,
+        new_addresses: &NewAddressesByAttachment<'r>,
     ) -> Result<UniquenessPlan<'r>> {
         // Links without a segment, such as routed ones, need no checks, so the networks need not
         // even be read.
@@ -438,7 +438,7 @@ impl<'a> Registry<'a> {
     /// instead, and no extra entries are written.
     pub(super) fn build_uniqueness_guards(
         &self,
-        new_addresses: &RecordsWithNewAddresses<'_>,
+        new_addresses: &NewAddressesByAttachment<'_>,
         max_compares: usize,
     ) -> Result<Option<AddressUniquenessGuards>> {
         let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
@@ -540,7 +540,7 @@ impl<'a> Registry<'a> {
     /// segment, if any.
     pub(super) fn find_sibling_space_conflict(
         &self,
-        new_addresses: &RecordsWithNewAddresses<'_>,
+        new_addresses: &NewAddressesByAttachment<'_>,
     ) -> Result<Option<AddressConflict>> {
         let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
             return Ok(None);

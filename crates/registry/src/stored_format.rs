@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use netpipe_spec::{IfName, Mac, Sysctl};
 use netpipe_sys::firewall::{self, BridgeAcceptRule, RouteAcceptRule, RuleSubnet};
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute, StaticNeighbour};
-use netpipe_sys::route::{Route, RouteWithIfName};
+use netpipe_sys::route::{InterfaceRoute, Route};
 
 /// Netlink attributes that netpipe passes through without interpreting them: each attribute's type,
 /// and its value in hexadecimal.
@@ -107,7 +107,7 @@ fn is_zero(number: &u8) -> bool {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "RouteWithIfName")]
+#[serde(remote = "InterfaceRoute")]
 struct StoredDevRoute {
     dev: IfName,
     #[serde(flatten, with = "StoredMainRoute")]
@@ -231,7 +231,7 @@ impl_stored_format!(
     RawAddress as StoredAddress,
     RawRoute as StoredRoute,
     StaticNeighbour as StoredNeighbour,
-    RouteWithIfName as StoredDevRoute,
+    InterfaceRoute as StoredDevRoute,
     BridgeAcceptRule as StoredBridgeRule,
     RouteAcceptRule as StoredRouteRule,
 );

@@ -57,7 +57,7 @@ impl From<NumberSet> for Vec<(u16, u16)> {
 
 /// The record of the tenant numbers that are taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsedOrRetiredTenantNumbers {
+pub struct TakenTenantNumbers {
     version: u32,
     /// The numbers that must not be given to a new tenant.
     spent: NumberSet,
@@ -68,7 +68,7 @@ pub struct UsedOrRetiredTenantNumbers {
     since: u64,
 }
 
-impl Default for UsedOrRetiredTenantNumbers {
+impl Default for TakenTenantNumbers {
     fn default() -> Self {
         Self {
             version: RECORD_VERSION,
@@ -79,7 +79,7 @@ impl Default for UsedOrRetiredTenantNumbers {
     }
 }
 
-impl UsedOrRetiredTenantNumbers {
+impl TakenTenantNumbers {
     pub fn is_used(&self, number: u16) -> bool {
         self.spent.0.contains(&number)
     }
@@ -143,21 +143,21 @@ impl UsedOrRetiredTenantNumbers {
 }
 
 impl Registry<'_> {
-    pub fn used_tenant_numbers(&self) -> Result<UsedOrRetiredTenantNumbers> {
+    pub fn used_tenant_numbers(&self) -> Result<TakenTenantNumbers> {
         Ok(self.get_decoded(&keys::tenant_numbers_key())?.unwrap_or_default())
     }
 
     /// Applies `change` to the record of tenant numbers, retrying by compare-and-swap.
     pub fn update_tenant_numbers(
         &self,
-        change: impl Fn(&mut UsedOrRetiredTenantNumbers) -> Result<()>,
+        change: impl Fn(&mut TakenTenantNumbers) -> Result<()>,
     ) -> Result<()> {
         let key = keys::tenant_numbers_key();
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pair = self.kv.get(&key)?;
-            let before: UsedOrRetiredTenantNumbers = match &pair {
+            let before: TakenTenantNumbers = match &pair {
                 Some(pair) => crate::record::decode(&key, &pair.value)?,
-                None => UsedOrRetiredTenantNumbers::default(),
+                None => TakenTenantNumbers::default(),
             };
 
             let mut after = before.clone();
@@ -184,8 +184,8 @@ mod tests {
 
     #[test]
     fn a_number_is_free_again_only_when_every_host_has_heard_of_its_removal() {
-        let mut numbers = UsedOrRetiredTenantNumbers::default();
-        let recycle = |numbers: &mut UsedOrRetiredTenantNumbers, used: &[u16], now, follow| {
+        let mut numbers = TakenTenantNumbers::default();
+        let recycle = |numbers: &mut TakenTenantNumbers, used: &[u16], now, follow| {
             let used = used.iter().copied().collect();
             numbers.free_removed_tenant_numbers(&used, now, || Ok(follow)).unwrap();
             [1, 2, 3].map(|number| numbers.is_used(number))
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn skipping_takes_at_most_half_of_the_free_numbers() {
-        let mut numbers = UsedOrRetiredTenantNumbers::default();
+        let mut numbers = TakenTenantNumbers::default();
         numbers.mark_used(1..=MAX_TENANT_NUMBER - 4);
         numbers.skip_next_free(1000);
         assert!(numbers.is_used(MAX_TENANT_NUMBER - 2) && !numbers.is_used(MAX_TENANT_NUMBER - 1));

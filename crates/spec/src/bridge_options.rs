@@ -5,7 +5,7 @@
 
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
-    IfName, LinkKind, LinkSpec, LiteralOrHashedMac, Mtu, OvsDatapath, StaticAddress, VlanProtocol,
+    IfName, LinkKind, LinkSpec, MacArg, Mtu, OvsDatapath, StaticAddress, VlanProtocol,
     define_options, has_ovs_prefix,
 };
 use netpipe_base::{Error, Result};
@@ -28,7 +28,7 @@ define_options! {
         mtu: Option<Mtu>,
         /// The MAC address [default: a stable address derived from the host and the bridge name]
         #[arg(long)]
-        mac: Option<LiteralOrHashedMac>,
+        mac: Option<MacArg>,
         /// Enable the Spanning Tree Protocol (STP)
         #[arg(long)]
         stp: bool,

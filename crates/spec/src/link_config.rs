@@ -15,9 +15,9 @@ use ipnetwork::IpNetwork;
 use crate::define_options;
 use crate::{
     AddressSpec, AttachRequest, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, DnsAlias,
-    IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
-    NetworkName, NicSubinterfaceMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec,
-    ServiceName, StaticAddress, Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
+    IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, Mac, MacArg, Mtu, NetworkName,
+    NicSubinterfaceMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec, ServiceName,
+    StaticAddress, Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
 };
 use netpipe_base::{Error, Result};
 
@@ -99,7 +99,7 @@ define_options! {
         peer_addresses: Vec<StaticAddress>,
         /// The MAC address of the other container's end, or U:STRING
         #[arg(long, value_name = "MAC")]
-        peer_mac: Option<LiteralOrHashedMac>,
+        peer_mac: Option<MacArg>,
         // Moved NICs and InfiniBand.
         /// Move the network interface even if the host's default route uses it
         #[arg(long)]
@@ -121,7 +121,7 @@ define_options! {
         // The interface's settings and routes.
         /// The MAC address in the container; U:STRING derives a stable address from STRING
         #[arg(long, value_name = "MAC")]
-        mac: Option<LiteralOrHashedMac>,
+        mac: Option<MacArg>,
         /// The interface's MTU in bytes [default: fits the bridge and its tunnels]
         #[arg(long)]
         mtu: Option<Mtu>,

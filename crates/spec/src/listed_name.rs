@@ -67,7 +67,7 @@ impl FromStr for AttachmentSearchTerm {
 
 /// The first argument of `show` and `detach`.
 #[derive(Debug, Clone)]
-pub enum TargetOrSearchTerm {
+pub enum AttachmentSelectorArg {
     /// A target. A bare word such as `br0` also parses as a target, and means a container if a
     /// container has that name.
     Target(TargetArg),
@@ -75,7 +75,7 @@ pub enum TargetOrSearchTerm {
     Name(AttachmentSearchTerm),
 }
 
-impl FromStr for TargetOrSearchTerm {
+impl FromStr for AttachmentSelectorArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {

@@ -123,9 +123,9 @@ serde_as_text!(Mac);
 /// A MAC address argument: either a literal address, or `U:string`, which is hashed into a stable
 /// address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LiteralOrHashedMac(pub Mac);
+pub struct MacArg(pub Mac);
 
-impl FromStr for LiteralOrHashedMac {
+impl FromStr for MacArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -141,17 +141,17 @@ impl FromStr for LiteralOrHashedMac {
     }
 }
 
-impl fmt::Display for LiteralOrHashedMac {
+impl fmt::Display for MacArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-serde_as_text!(LiteralOrHashedMac);
+serde_as_text!(MacArg);
 
 #[cfg(test)]
 mod tests {
-    use super::{LiteralOrHashedMac, Mac};
+    use super::{Mac, MacArg};
 
     #[test]
     fn colon_dash_dot_and_bare_notations_are_parsed() {
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn unique_strings_give_pipeworks_addresses() {
         // echo hello | md5sum = b1946ac92492d2347c6235b4d2611184
-        let LiteralOrHashedMac(mac) = "U:hello".parse().unwrap();
+        let MacArg(mac) = "U:hello".parse().unwrap();
         assert_eq!(mac.to_string(), "02:b1:94:6a:c9:24");
     }
 }

@@ -186,13 +186,13 @@ impl NetworkSpec {
 /// A VLAN ID, or `auto` to let netpipe choose a free ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum VlanIdOrAuto {
+pub enum VlanIdChoice {
     Auto,
     #[serde(untagged)]
     Id(VlanId),
 }
 
-impl VlanIdOrAuto {
+impl VlanIdChoice {
     pub fn id(self) -> Option<VlanId> {
         match self {
             Self::Id(id) => Some(id),
@@ -201,7 +201,7 @@ impl VlanIdOrAuto {
     }
 }
 
-impl FromStr for VlanIdOrAuto {
+impl FromStr for VlanIdChoice {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {

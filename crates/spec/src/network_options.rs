@@ -10,10 +10,10 @@ use ipnetwork::IpNetwork;
 
 use crate::ip::is_ipv6_link_local;
 use crate::{
-    AccessLists, AddressRange, CarriedBy, DefaultRouteArg, IfName, InboundList, Mtu, NetworkName,
-    NetworkRequest, NetworkSpec, OptionWithGivenValues, OutboundList, TenantExitSelector,
-    TenantName, VlanIdOrAuto, collect_given_option_values, define_options, format_as_shell_options,
-    parse_ip, parse_subnet,
+    AccessLists, AddressRange, CarriedBy, DefaultRouteArg, GivenCliOption, IfName, InboundList,
+    Mtu, NetworkName, NetworkRequest, NetworkSpec, OutboundList, TenantExitSelector, TenantName,
+    VlanIdChoice, collect_given_option_values, define_options, format_as_shell_options, parse_ip,
+    parse_subnet,
 };
 use netpipe_base::{Result, ShellCommand, command};
 
@@ -41,7 +41,7 @@ define_options! {
         parent: Option<IfName>,
         /// Make the network this VLAN, untagged in the containers; `auto` chooses a free VLAN
         #[arg(long, value_name = "N")]
-        vlan: Option<VlanIdOrAuto>,
+        vlan: Option<VlanIdChoice>,
         /// The path of a tenant's VLAN between hosts: the fabric, or a trunk (your switch or tunnel)
         /// [default: trunk with a --bridge that you have created, else fabric]
         #[arg(long, value_name = "fabric|trunk")]
@@ -109,7 +109,7 @@ impl NetworkAddOptions {
             default_route_via,
             port_security: self.port_security,
             bridge: self.bridge,
-            vlan: self.vlan.and_then(VlanIdOrAuto::id),
+            vlan: self.vlan.and_then(VlanIdChoice::id),
             carried_by: self.carried_by,
             subnets: self.subnets,
             gateways: self.gateways,
@@ -127,7 +127,7 @@ impl NetworkAddOptions {
         };
         Ok(NetworkRequest {
             spec,
-            auto_vlan: self.vlan == Some(VlanIdOrAuto::Auto),
+            auto_vlan: self.vlan == Some(VlanIdChoice::Auto),
             ipv6: self.ipv6,
             ..NetworkRequest::default()
         })
@@ -155,7 +155,7 @@ impl From<NetworkSpec> for NetworkAddOptions {
             inbound: spec.inbound,
             outbound: spec.outbound,
 
-            vlan: spec.vlan.map(VlanIdOrAuto::Id),
+            vlan: spec.vlan.map(VlanIdChoice::Id),
             exit: Vec::from_iter(spec.exit),
             // Leave `--ipv6` off: any IPv6 subnet that the option allocated is already listed in
             // `subnets`.
@@ -249,7 +249,7 @@ impl NetworkSpec {
     fn zip_options_with(
         &self,
         other: &Self,
-    ) -> impl Iterator<Item = (OptionWithGivenValues, OptionWithGivenValues)> {
+    ) -> impl Iterator<Item = (GivenCliOption, GivenCliOption)> {
         let list_options = |spec: &Self| {
             let without_lists = spec.with_access_lists(AccessLists::default());
             collect_given_option_values(&NetworkAddOptions::from(without_lists))

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::join_with_commas;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OptionWithGivenValues {
+pub struct GivenCliOption {
     /// The option's name without the dashes.
     pub key: String,
     /// The option's values, without any that is a declared default. Empty if the option is unset or
@@ -21,7 +21,7 @@ pub struct OptionWithGivenValues {
     pub is_flag: bool,
 }
 
-impl OptionWithGivenValues {
+impl GivenCliOption {
     pub fn describe_values(&self) -> String {
         match self.values[..] {
             [] if self.is_flag => "false".into(),
@@ -32,7 +32,7 @@ impl OptionWithGivenValues {
 }
 
 /// Lists every option of `options` with its non-default values, in declaration order.
-pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<OptionWithGivenValues> {
+pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<GivenCliOption> {
     let fields = json!(options);
     let command = T::augment_args(Command::new("netpipe"));
 
@@ -42,7 +42,7 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
             // clap's ID of an argument and serde's key are both the name of the struct's field.
             let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
             values.retain(|value| !is_default_value(arg, value));
-            OptionWithGivenValues {
+            GivenCliOption {
                 key: arg.get_long().unwrap_or_default().to_owned(),
                 values,
                 is_flag: !arg.get_action().takes_values() || arg.is_require_equals_set(),

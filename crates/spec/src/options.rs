@@ -66,17 +66,17 @@ macro_rules! impl_clap_value_parsers {
 
 impl_clap_value_parsers! {
     // Targets and searches.
-    AttachmentSearchTerm Target TargetArg TargetOrSearchTerm
+    AttachmentSearchTerm Target TargetArg AttachmentSelectorArg
     // Names.
     ComposeName DnsAlias IfName NetworkName TenantName TopologyName
     // Links.
-    LinkArg LinkMode LinkSpec LiteralOrHashedMac Mac Mtu OvsDatapath OvsdbRemote Pkey Sysctl
+    LinkArg LinkMode LinkSpec MacArg Mac Mtu OvsDatapath OvsdbRemote Pkey Sysctl
     // Addresses and routes.
     AddressRange AddressSpec DefaultRouteArg IpReservationSpec RouteSpec StaticAddress
     // DHCP.
     DhcpClientId DhcpHostname DhcpTimeout
     // VLANs.
-    CarriedBy Trunk VlanId VlanIdOrAuto VlanProtocol VlanSet
+    CarriedBy Trunk VlanId VlanIdChoice VlanProtocol VlanSet
     // Tunnels.
     TunnelKey TunnelKind TunnelTos TunnelTtl UdpPort Vni
     // Traffic shaping.

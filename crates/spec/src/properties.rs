@@ -258,9 +258,7 @@ fn check_macs(text: &str) {
         let is_multicast = bytes[0] & 1 == 1;
         !is_multicast && *bytes != [0; 6]
     });
-    if let Some(LiteralOrHashedMac(mac)) =
-        parse_or_assert_usage_error(text, LiteralOrHashedMac::from_str)
-    {
+    if let Some(MacArg(mac)) = parse_or_assert_usage_error(text, MacArg::from_str) {
         assert_display_parses_back(&mac);
     }
 }
@@ -310,10 +308,10 @@ fn check_link_and_tunnel_numbers(text: &str) {
 
 fn check_vlans(text: &str) {
     assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
-    // Apart from the word `auto`, `VlanIdOrAuto` must accept exactly what `VlanId` accepts.
-    match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
-        Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
-        choice => assert_eq!(choice.and_then(VlanIdOrAuto::id), text.parse().ok()),
+    // Apart from the word `auto`, `VlanIdChoice` must accept exactly what `VlanId` accepts.
+    match parse_or_assert_usage_error(text, VlanIdChoice::from_str) {
+        Some(VlanIdChoice::Auto) => assert_eq!(text, "auto"),
+        choice => assert_eq!(choice.and_then(VlanIdChoice::id), text.parse().ok()),
     }
     assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
     assert_json_round_trip::<Trunk>(text, |trunk| {

@@ -129,7 +129,7 @@ fn addresses() {
     );
 
     assert_normalizes::<Mac>(&[("02:AB:cd:00:00:01", "02:ab:cd:00:00:01")]);
-    assert_rejects::<LiteralOrHashedMac>(
+    assert_rejects::<MacArg>(
         "02:00:00:00:00 02:00:00:00:00:00:00 01:00:5e:00:00:01 ff:ff:ff:ff:ff:ff 00:00:00:00:00:00
          02:00:00:00:00:0g 2:0:0:0:0:1 01-00-5e-00-00-01 U: +2:00:00:00:00:01",
         &[],

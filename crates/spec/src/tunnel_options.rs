@@ -79,7 +79,7 @@ impl TunnelEncapOptions {
 // has addresses and routes.
 define_options! {
     #[derive(serde::Serialize)]
-    pub struct TunnelBridgeAndIpOptions {
+    pub struct TunnelLinkOptions {
         /// vxlan: do not learn MACs from received frames
         #[arg(long)]
         no_learning: bool,
@@ -101,7 +101,7 @@ define_options! {
     }
 }
 
-impl TunnelBridgeAndIpOptions {
+impl TunnelLinkOptions {
     pub fn merge_into_spec(self, spec: TunnelSpec) -> TunnelSpec {
         TunnelSpec {
             learning: !self.no_learning,

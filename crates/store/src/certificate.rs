@@ -4,7 +4,7 @@
 use yasna::{ASN1Result, BERReader, Tag, tags::TAG_UTCTIME};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertNamesAndExpiry {
+pub struct CertValiditySummary {
     /// The DER-encoded name of the issuer, which equals the `subject` of its certificate.
     pub issuer: Vec<u8>,
     pub subject: Vec<u8>,
@@ -13,7 +13,7 @@ pub struct CertNamesAndExpiry {
 }
 
 #[cfg(feature = "etcd")]
-impl CertNamesAndExpiry {
+impl CertValiditySummary {
     /// Returns `None` if the certificate is malformed. RFC 5280, section 4.1, has its fields.
     pub fn from_der(der: &[u8]) -> Option<Self> {
         let signed_part = split_sequence(der)?.into_iter().next()?;
@@ -50,23 +50,23 @@ fn read_unix_time(time: BERReader<'_, '_>) -> ASN1Result<u64> {
 /// Parses the certificates in a PEM file. Stops at the first malformed PEM block, and skips
 /// certificates whose contents cannot be parsed.
 #[cfg(feature = "etcd")]
-pub fn parse_pem_names_and_expiry(pem: &[u8]) -> Vec<CertNamesAndExpiry> {
+pub fn parse_pem_validity_summaries(pem: &[u8]) -> Vec<CertValiditySummary> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
     CertificateDer::pem_slice_iter(pem)
         .map_while(Result::ok)
-        .filter_map(|der| CertNamesAndExpiry::from_der(&der))
+        .filter_map(|der| CertValiditySummary::from_der(&der))
         .collect()
 }
 
 /// Returns nothing: a build without the `etcd` feature uses no certificates.
 #[cfg(not(feature = "etcd"))]
-pub fn parse_pem_names_and_expiry(_pem: &[u8]) -> Vec<CertNamesAndExpiry> {
+pub fn parse_pem_validity_summaries(_pem: &[u8]) -> Vec<CertValiditySummary> {
     Vec::new()
 }
 
 /// Returns the earliest expiry in a chain, which is when the whole chain stops being valid.
-pub fn earliest_expiry(chain: &[CertNamesAndExpiry]) -> Option<u64> {
+pub fn earliest_expiry(chain: &[CertValiditySummary]) -> Option<u64> {
     chain.iter().map(|certificate| certificate.expires_at).min()
 }
 
@@ -74,7 +74,7 @@ pub fn earliest_expiry(chain: &[CertNamesAndExpiry]) -> Option<u64> {
 mod tests {
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-    use super::CertNamesAndExpiry;
+    use super::CertValiditySummary;
 
     /// Years from 2050 on are written in another form.
     #[test]
@@ -86,10 +86,10 @@ mod tests {
             let certificate = params.self_signed(&key).unwrap();
             let der = certificate.der();
 
-            let parsed = CertNamesAndExpiry::from_der(der).unwrap();
+            let parsed = CertValiditySummary::from_der(der).unwrap();
             assert_eq!(parsed.expires_at, expires_at);
             assert_eq!(parsed.issuer, parsed.subject);
-            assert_eq!(CertNamesAndExpiry::from_der(&der[..der.len() - 1]), None);
+            assert_eq!(CertValiditySummary::from_der(&der[..der.len() - 1]), None);
         }
     }
 }

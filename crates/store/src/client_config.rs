@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::certificate::CertNamesAndExpiry;
+use crate::certificate::CertValiditySummary;
 use crate::watch::WatchableKv;
 use crate::{Kv, MemberEndpointUrl};
 use netpipe_base::Result;
@@ -78,7 +78,7 @@ impl KvClientConfig {
     /// Returns nothing, because this build has no client for shared stores. The real method is in
     /// `etcd::certs_and_quota`.
     #[cfg(not(feature = "etcd"))]
-    pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
+    pub fn fetch_member_health_reports(&self) -> Vec<StoreMemberHealthReport> {
         Vec::new()
     }
 
@@ -136,10 +136,10 @@ pub struct QuotaUsage {
 
 /// A member's certificates and quota usage, which show whether it will soon expire or fill up.
 #[derive(Debug)]
-pub struct MemberCertsAndQuota {
+pub struct StoreMemberHealthReport {
     pub url: String,
     /// The member's certificate chain; empty without TLS.
-    pub chain: Vec<CertNamesAndExpiry>,
+    pub chain: Vec<CertValiditySummary>,
     /// The member's quota usage; `None` if it has no quota, or serves no metrics at this URL.
     pub usage: Option<QuotaUsage>,
 }

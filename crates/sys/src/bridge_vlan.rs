@@ -20,7 +20,7 @@ const IFLA_BRIDGE_FLAGS: u16 = 0;
 const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BridgePortWithVlans {
+pub struct PortVlanMembership {
     pub index: u32,
     pub name: String,
     /// The index of the port's bridge. Equals `index` if this entry is the bridge itself.
@@ -28,7 +28,7 @@ pub struct BridgePortWithVlans {
     pub vlans: PortVlans,
 }
 
-impl BridgePortWithVlans {
+impl PortVlanMembership {
     pub fn is_bridge_itself(&self) -> bool {
         self.index == self.bridge
     }
@@ -36,16 +36,16 @@ impl BridgePortWithVlans {
 
 /// Lists the VLANs of all bridges and bridge ports in the namespace. A kernel without VLAN
 /// filtering reports no VLANs.
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
     netlink.dump_once("VLANs", dump).map(std::rc::Rc::unwrap_or_clone)
 }
 
-fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
+fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
     let mask = LinkAttribute::ExtMask(LinkExtMask::BrVlanCompressed);
     let mut message: LinkMessage =
         LinkMessageBuilder::<LinkUnspec>::new().append_attribute(mask).build();
     message.header.interface_family = AddressFamily::Bridge;
-    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_port_with_vlans)
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_port_vlan_membership)
 }
 
 /// Returns the VLANs of the port or bridge with this index, or no VLANs for any other link. Dumps
@@ -100,7 +100,7 @@ fn set_bridge_option_and_verify(
 
 /// The interface index of a bridge port, or of the bridge itself.
 #[derive(Debug, Clone, Copy)]
-pub struct PortOrBridgeIndex {
+pub struct VlanMemberIndex {
     pub index: u32,
     pub is_bridge: bool,
 }
@@ -119,7 +119,7 @@ pub enum Tagging {
 /// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering.
 pub fn add(
     netlink: &mut NetlinkSocket,
-    port: PortOrBridgeIndex,
+    port: VlanMemberIndex,
     ids: &VlanSet,
     tagging: Tagging,
     pvid: Option<VlanId>,
@@ -150,7 +150,7 @@ pub fn add(
 /// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering.
 pub fn delete(
     netlink: &mut NetlinkSocket,
-    port: PortOrBridgeIndex,
+    port: VlanMemberIndex,
     ids: &VlanSet,
 ) -> KernelResult<()> {
     if ids.is_empty() {
@@ -162,7 +162,7 @@ pub fn delete(
 }
 
 fn vlan_message_builder(
-    port: PortOrBridgeIndex,
+    port: VlanMemberIndex,
     ids: &VlanSet,
     flags: Flags,
 ) -> LinkMessageBuilder<LinkBridgeVlan> {
@@ -185,11 +185,11 @@ fn vlan_message_builder(
 
 /// Parses one message of the bridge VLAN dump. Returns `None` if the message is malformed, names no
 /// bridge, or is the additional message that a NIC sends about its embedded switch.
-pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> {
+pub(super) fn parse_port_vlan_membership(body: &[u8]) -> Option<PortVlanMembership> {
     /// The position of `ifi_index` in `struct ifinfomsg`.
     const IFI_INDEX_BYTES: std::ops::Range<usize> = 4..8;
 
-    let mut port = BridgePortWithVlans {
+    let mut port = PortVlanMembership {
         index: parse_u32(body.get(IFI_INDEX_BYTES)?)?,
         name: String::new(),
         bridge: 0,
@@ -256,7 +256,7 @@ impl VlanInfo {
 
 #[cfg(test)]
 mod tests {
-    use super::{IFLA_BRIDGE_FLAGS, IFLA_BRIDGE_VLAN_INFO, parse_port_with_vlans};
+    use super::{IFLA_BRIDGE_FLAGS, IFLA_BRIDGE_VLAN_INFO, parse_port_vlan_membership};
     use crate::netlink::attribute::encode_attribute;
 
     // The flags of `struct bridge_vlan_info`.
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn ranges_and_flags_are_read() {
-        let port = parse_port_with_vlans(&build_port_message(&[
+        let port = parse_port_vlan_membership(&build_port_message(&[
             encode_vlan_info(PVID | UNTAGGED, 1),
             encode_vlan_info(RANGE_BEGIN, 10),
             encode_vlan_info(RANGE_END, 20),
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn the_message_about_an_embedded_switch_is_skipped() {
         let switch_flags = encode_attribute(IFLA_BRIDGE_FLAGS, &[2, 0]);
-        assert_eq!(parse_port_with_vlans(&build_port_message(&[switch_flags])), None);
+        assert_eq!(parse_port_vlan_membership(&build_port_message(&[switch_flags])), None);
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
             encode_vlan_info(RANGE_END, 20),
         ]);
         for end in 0..message.len() {
-            let _ = parse_port_with_vlans(&message[..end]);
+            let _ = parse_port_vlan_membership(&message[..end]);
         }
     }
 }

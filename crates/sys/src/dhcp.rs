@@ -37,7 +37,7 @@ pub use lease::{Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease};
 const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DhcpOrSlaacResult {
+pub enum DynamicAddressResponse {
     V4(Dhcp4Lease),
     V6(Dhcp6Lease),
     Slaac(Vec<crate::slaac::SlaacAddress>),

@@ -65,7 +65,7 @@ const CAPTURE_BYTES: usize = MIN_FRAME_BYTES + VLAN_TAG_BYTES;
 /// The interface index with which a packet socket receives on every link.
 const EVERY_LINK: u32 = 0;
 
-type Outlet<'a> = ProbeLinkAndVlanTag<'a>;
+type Outlet<'a> = ProbeEgress<'a>;
 
 /// A position in the list of links and VLAN tags on which probes are sent.
 type OutletIndex = usize;
@@ -74,13 +74,13 @@ type OutletIndex = usize;
 type LinkIndex = usize;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct ProbeLinkAndVlanTag<'a> {
+pub struct ProbeEgress<'a> {
     pub link: &'a Link,
     pub tag: Option<VlanId>,
     pub protocol: VlanProtocol,
 }
 
-impl ProbeLinkAndVlanTag<'_> {
+impl ProbeEgress<'_> {
     pub(super) fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         if let Some(id) = self.tag {
             let tag = [self.protocol.ethertype().to_be_bytes(), id.get().to_be_bytes()].concat();

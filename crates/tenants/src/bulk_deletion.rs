@@ -1,9 +1,7 @@
 //! Removes many networks, bridges or tunnels together, after one read of their users.
 
-use crate::object_claims::{
-    self, NetworkBridgeOrTunnelName as Object, ObjectUsage, ObjectUsageReader,
-};
-use crate::object_usage::query::NetworkBridgeOrTunnelRecord;
+use crate::object_claims::{self, ObjectUsage, ObjectUsageReader, SharedObjectName as Object};
+use crate::object_usage::query::SharedObjectRecord;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::{bridge, tunnel};
@@ -23,7 +21,7 @@ pub fn delete_unused_objects(
     let mut usage_reader = ObjectUsageReader::new(ctx);
     let mut unused = Vec::new();
     for object in objects {
-        if let Ok(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)
+        if let Ok(record) = SharedObjectRecord::find(ctx, object)
             && let Ok(usage) = usage_reader.read_usage_for_record(object, record.as_ref())
             && is_unused(object, &usage)
         {
@@ -42,9 +40,7 @@ pub fn delete_unused_objects(
             (Object::Tunnel(name), _) if is_dispensable(name) => tunnels.push(name),
             (Object::Bridge(name), _) if is_dispensable(name) => bridges.push(name),
             // An unmanaged network is only a record.
-            (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network)))
-                if !network.spec.is_managed() =>
-            {
+            (_, Some(SharedObjectRecord::Network(name, network))) if !network.spec.is_managed() => {
                 networks.push((name, &**network));
             }
             _ => {}

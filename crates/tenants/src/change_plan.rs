@@ -14,15 +14,15 @@ use netpipe_host::nat_undo::NatUndoState;
 use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_lookup::ovs::may_be_internal_port;
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::router::stale::StaleRouterEntries;
 use netpipe_plan::router::{NetnsConfigObject, names};
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_spec::{IfName, NetworkName};
 use netpipe_sys::sysctl;
 
 /// The networks for which a planning failure is an error; for other networks it is only a warning.
 /// `None` means all networks.
-pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
+pub(crate) type FatalErrorScope<'a> = Option<&'a [NetworkName]>;
 
 /// The changes that bring the kernel to the desired state, in the order in which they are applied.
 #[derive(Debug, Default)]
@@ -96,11 +96,7 @@ impl ConvergePlan {
     /// Applies the changes, and returns whether there was anything to do. An object is added to
     /// NAT's undo state file before it is created, and removed from the file only after it is
     /// deleted.
-    pub(crate) fn apply(
-        self,
-        ctx: &Context,
-        fatal_networks: NetworksWithFatalErrors<'_>,
-    ) -> Result<bool> {
+    pub(crate) fn apply(self, ctx: &Context, fatal_networks: FatalErrorScope<'_>) -> Result<bool> {
         if self.has_nothing_to_apply() {
             return Ok(false);
         }
@@ -144,17 +140,17 @@ impl PlannedChange {
 
     pub(crate) fn from_step(
         description: String,
-        netns: &HostOrRouterNetns,
+        netns: &RouterStepNetns,
         step: RouterStep,
     ) -> Self {
         Self::new(description, vec![netns.wrap_step(step)])
     }
 
-    pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn for_missing_object(netns: &RouterStepNetns, item: &NetnsConfigObject) -> Self {
         Self::from_step(item.format_missing_message(), netns, RouterStep::Add(item.clone()))
     }
 
-    pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn for_extra_object(netns: &RouterStepNetns, item: &NetnsConfigObject) -> Self {
         let description = format!("no record requires {item}");
         Self::from_step(description, netns, RouterStep::Del(item.clone()))
     }
@@ -180,7 +176,7 @@ impl PlannedChange {
     pub(crate) fn creates_access_table(&self) -> bool {
         // Only the patches of the access list table carry `AddressOwners`.
         self.has_step(|step| match step {
-            RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(_)) => {
+            RouterStep::PatchTable(patch, StaleRouterEntries::AddressOwners(_)) => {
                 patch.recreates_table
             }
             _ => false,
@@ -210,7 +206,7 @@ impl PlannedChange {
 fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
@@ -234,7 +230,7 @@ fn apply_with_flow_cleanup_journal(
 fn run_steps_of_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<()> {
     let mut host = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
@@ -252,7 +248,7 @@ fn run_steps_of_changes(
     first_planning_error.map_or(Ok(()), Err)
 }
 
-fn is_fatal(network: Option<&NetworkName>, fatal_networks: NetworksWithFatalErrors<'_>) -> bool {
+fn is_fatal(network: Option<&NetworkName>, fatal_networks: FatalErrorScope<'_>) -> bool {
     // A change that belongs to no network, such as one to a router itself, has to succeed.
     let Some(network) = network else {
         return true;
@@ -275,7 +271,7 @@ fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -
 fn is_for_vanished_container_port(steps: &[Step]) -> bool {
     // Only a single step that adds or deletes one object in a router counts as a change to a
     // container's port.
-    let [Step::Router(HostOrRouterNetns::Router(router), step)] = steps else {
+    let [Step::Router(RouterStepNetns::Router(router), step)] = steps else {
         return false;
     };
     let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {

@@ -36,7 +36,7 @@ const SHARED_QUOTA_IN_BURSTS: [(IpFamily, u32); 2] = [(IpFamily::V4, 3), (IpFami
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ConntrackSizeAndTenantShares {
+pub struct ConnectionRateLimitInputs {
     /// The maximum number of entries in the host's conntrack table.
     pub size: u32,
     /// The connection limits that exceed the default burst, by the tenant's uplink. Such a limit is
@@ -44,7 +44,7 @@ pub struct ConntrackSizeAndTenantShares {
     pub larger_limits: BTreeMap<IfName, u32>,
 }
 
-impl ConntrackSizeAndTenantShares {
+impl ConnectionRateLimitInputs {
     /// Returns how many connections a tenant may always open within two minutes, or in one burst,
     /// given the conntrack table's `size`.
     pub fn default_tenant_burst(size: u32) -> u32 {

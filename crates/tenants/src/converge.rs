@@ -21,7 +21,7 @@ use crate::gateway_update::{
 use crate::managed_network::NamedNetworkSpec;
 use crate::mesh::model::MeshChange;
 use crate::port_forward_update::converge_port_forwards;
-use crate::router::compare::RouterCreateOrRemovePolicy;
+use crate::router::compare::RouterSyncPolicy;
 use crate::router_removal::remove_router_if_unused;
 use crate::{access, flow_cleanup_journal, host_member, hub, lookup, loop_guard, router, services};
 use netpipe_base::Result;
@@ -123,10 +123,10 @@ pub fn plan_convergence_to_depth(
     component: &ConvergeComponentId,
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
-    // `RouterCreateOrRemovePolicy::None` is the default policy, which compares the whole router.
+    // `RouterSyncPolicy::None` is the default policy, which compares the whole router.
     let policy = match depth {
-        ComparisonDepth::Skeleton => RouterCreateOrRemovePolicy::SkeletonOnly,
-        ComparisonDepth::Full => RouterCreateOrRemovePolicy::None,
+        ComparisonDepth::Skeleton => RouterSyncPolicy::SkeletonOnly,
+        ComparisonDepth::Full => RouterSyncPolicy::None,
     };
     let read_networks = || lookup::read_managed_networks(ctx);
 
@@ -386,7 +386,7 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
                 tenant,
                 fatal_networks: Some(&[name]),
                 removed_networks: &[],
-                policy: RouterCreateOrRemovePolicy::Create,
+                policy: RouterSyncPolicy::Create,
             },
         )?;
     }
@@ -457,7 +457,7 @@ fn converge_router_and_nat_for_attachment(
                 tenant,
                 fatal_networks: Some(from_ref(name)),
                 removed_networks: &[],
-                policy: RouterCreateOrRemovePolicy::Repair,
+                policy: RouterSyncPolicy::Repair,
             },
         )?
     };
@@ -503,7 +503,7 @@ fn converge_changed_networks(
                 tenant: old.tenant.as_ref(),
                 fatal_networks: NO_NETWORK_FATAL,
                 removed_networks: &old_networks,
-                policy: RouterCreateOrRemovePolicy::Force,
+                policy: RouterSyncPolicy::Force,
             },
         )?;
         // The old gateway has dealt with these networks, so the new one need not.
@@ -518,7 +518,7 @@ fn converge_changed_networks(
                 tenant: tenant.as_ref(),
                 fatal_networks: Some(&names),
                 removed_networks: &old_networks,
-                policy: RouterCreateOrRemovePolicy::Force,
+                policy: RouterSyncPolicy::Force,
             },
         )?;
     }
@@ -561,7 +561,7 @@ fn recreate_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
         &managed_networks,
         tenant,
         &[],
-        RouterCreateOrRemovePolicy::Create,
+        RouterSyncPolicy::Create,
     )?;
     let joined = loop_guard::list_joined_vlans(&managed_networks, tenant, &changes);
     let changed = apply_tenant_router_changes(ctx, tenant, changes, NO_NETWORK_FATAL);
@@ -609,10 +609,8 @@ pub fn with_routers_of_fabric_vlans<T>(
         if !matches!(lookup::open_router_netns(ctx, tenant), Ok(None)) {
             continue;
         }
-        let update = GatewayUpdate {
-            policy: RouterCreateOrRemovePolicy::Create,
-            ..GatewayUpdate::for_router(tenant)
-        };
+        let update =
+            GatewayUpdate { policy: RouterSyncPolicy::Create, ..GatewayUpdate::for_router(tenant) };
         match converge_gateway(ctx, update) {
             Ok(_) => created.push(tenant),
             // The port's VLANs may be what the router lacks. The sync afterwards tries again.

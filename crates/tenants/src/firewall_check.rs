@@ -21,7 +21,7 @@ use netpipe_plan::router::{PortForward, names};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{
-    AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
+    AllowRuleScope, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
 
 pub fn warn_if_network_blocked(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
@@ -197,10 +197,10 @@ fn build_outbound_flow(
             IpFamily::from_ip(source.address)
         ),
         // `scope` has the conditions of the accept rule that netpipe would suggest.
-        scope: AllowRuleLinksAndSubnets {
+        scope: AllowRuleScope {
             input: Some(source.rule_link_pattern.to_owned()),
             source: Some(source.rule_subnet),
-            ..AllowRuleLinksAndSubnets::default()
+            ..AllowRuleScope::default()
         },
         // netpipe adds its own accept rule for this flow if the FORWARD policy is DROP.
         gets_rule: true,

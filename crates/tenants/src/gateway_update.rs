@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::change_plan::{ConvergePlan, NetworksWithFatalErrors, PlannedChange};
+use crate::change_plan::{ConvergePlan, FatalErrorScope, PlannedChange};
 use crate::loop_guard;
 use crate::managed_network::{ManagedNetworks, NamedNetworkSpec};
 use crate::nat::uplink_addressing;
-use crate::router::compare::RouterCreateOrRemovePolicy;
+use crate::router::compare::RouterSyncPolicy;
 use crate::router::vlan_link;
 use crate::{access, hub, lookup, nat, router};
 use netpipe_base::{ErrorKind, Result};
@@ -16,8 +16,8 @@ use netpipe_plan::router::names;
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::lock::FileLock;
 
-pub(crate) const ALL_NETWORKS_FATAL: NetworksWithFatalErrors<'static> = None;
-pub(crate) const NO_NETWORK_FATAL: NetworksWithFatalErrors<'static> = Some(&[]);
+pub(crate) const ALL_NETWORKS_FATAL: FatalErrorScope<'static> = None;
+pub(crate) const NO_NETWORK_FATAL: FatalErrorScope<'static> = Some(&[]);
 
 #[derive(Clone, Copy)]
 pub(crate) struct GatewayUpdate<'a> {
@@ -25,10 +25,10 @@ pub(crate) struct GatewayUpdate<'a> {
     /// The networks that the caller is setting up, whose planning failures are errors. With
     /// `ALL_NETWORKS_FATAL`, no network is being set up. The router's planning failures are then
     /// errors, but NAT's failure to plan a network's bridge is only a warning.
-    pub fatal_networks: NetworksWithFatalErrors<'a>,
+    pub fatal_networks: FatalErrorScope<'a>,
     /// The networks whose links and bridges may still have to be deleted.
     pub removed_networks: &'a [NamedNetworkSpec],
-    pub policy: RouterCreateOrRemovePolicy,
+    pub policy: RouterSyncPolicy,
 }
 
 impl<'a> GatewayUpdate<'a> {
@@ -36,7 +36,7 @@ impl<'a> GatewayUpdate<'a> {
         tenant: None,
         fatal_networks: ALL_NETWORKS_FATAL,
         removed_networks: &[],
-        policy: RouterCreateOrRemovePolicy::None,
+        policy: RouterSyncPolicy::None,
     };
 
     pub(crate) fn for_router(tenant: &'a TenantName) -> Self {
@@ -76,9 +76,7 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
         let changed = apply_tenant_router_changes(ctx, name, changes, fatal_networks);
         // A loop fails no attachment: its other path still carries the VLAN.
         let fatal_loops = match policy {
-            RouterCreateOrRemovePolicy::Create | RouterCreateOrRemovePolicy::Repair => {
-                NO_NETWORK_FATAL
-            }
+            RouterSyncPolicy::Create | RouterSyncPolicy::Repair => NO_NETWORK_FATAL,
             _ => fatal_networks,
         };
         loop_guard::leave_looping_vlans(ctx, name, &joined, fatal_loops)?;
@@ -124,7 +122,7 @@ fn delete_unused_bridges_and_records(ctx: &Context, bridges: &BTreeSet<&IfName>)
 /// Converges the host's NAT, including the forwards of all published ports.
 pub(crate) fn converge_host_nat(
     ctx: &Context,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
     let (mut managed_networks, locks) = lock_and_read_networks(ctx, None, &[])?;
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
@@ -209,7 +207,7 @@ pub(crate) fn apply_tenant_router_changes(
     ctx: &Context,
     tenant: &TenantName,
     changes: Vec<PlannedChange>,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
     let creates_access_table = changes.iter().any(PlannedChange::creates_access_table);
     let apply_result = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
@@ -231,7 +229,7 @@ pub(crate) fn apply_tenant_router_changes(
 pub(crate) fn converge_hub_then_apply_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
     if ctx.fabric_overlay().is_some() && !changes.is_empty() {
         hub::compare::converge_fabric_hub_netns(ctx)?;
@@ -243,7 +241,7 @@ pub(crate) fn converge_hub_then_apply_changes(
 fn converge_hub_and_nat(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
     let mut changed =
         ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;

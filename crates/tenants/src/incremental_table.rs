@@ -9,12 +9,12 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::StaleFlowsAndSetElements;
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::{
-    DesiredChainsAndElements, NftTable, NftTablePatch, NftTableSnapshot, OpenNftTable,
+    DesiredTableContents, NftTable, NftTablePatch, NftTableSnapshot, OpenNftTable,
 };
 use netpipe_sys::netns::Netns;
 
@@ -26,7 +26,7 @@ pub(crate) struct PatchableNftTableDefinition {
     pub layout: fn(StoreId) -> NftTable,
     pub describe: fn(&NftTablePatch) -> String,
     /// Returns the connections and set elements that a patch makes stale.
-    pub stale: fn(&NftTablePatch) -> StaleFlowsAndSetElements,
+    pub stale: fn(&NftTablePatch) -> StaleRouterEntries,
 }
 
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ impl PatchableNftTableDefinition {
         store: StoreId,
         tenant: &TenantName,
         snapshot: &NftTableSnapshot,
-        desired: DesiredChainsAndElements,
+        desired: DesiredTableContents,
     ) -> Option<PlannedChange> {
         let patch = NftTablePatch::from_diff((self.layout)(store), snapshot, desired);
         (!patch.is_empty())
@@ -83,7 +83,7 @@ impl PatchableNftTableDefinition {
         store: StoreId,
         tenant: &TenantName,
         table: Option<OpenNftTable>,
-        build_desired: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
+        build_desired: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredTableContents>>,
     ) -> Result<Option<PlannedChange>> {
         let layout = (self.layout)(store);
         let (condition, mut snapshot) = self.read_whole_table(table, &layout)?;
@@ -125,7 +125,7 @@ impl PatchableNftTableDefinition {
 
     pub fn plan_deletion(&self, store: StoreId, tenant: &TenantName) -> PlannedChange {
         let description = format!("no {} needs the nftables table `{}`", self.noun, self.name);
-        let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
+        let netns = RouterStepNetns::Router(names::router_netns_name(tenant, store));
         let known_elements = BTreeSet::new();
         let step = RouterStep::DelTable(self.name, known_elements);
         PlannedChange::from_step(description, &netns, step)
@@ -138,7 +138,7 @@ impl PatchableNftTableDefinition {
         description: String,
         patch: NftTablePatch,
     ) -> PlannedChange {
-        let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
+        let netns = RouterStepNetns::Router(names::router_netns_name(tenant, store));
         let stale = (self.stale)(&patch);
         PlannedChange::from_step(description, &netns, RouterStep::PatchTable(patch, stale))
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::change_plan::{NetworksWithFatalErrors, PlannedChange};
+use crate::change_plan::{FatalErrorScope, PlannedChange};
 use crate::managed_network::ManagedNetworks;
 use crate::mesh;
 use netpipe_base::Result;
@@ -14,7 +14,7 @@ use netpipe_host::loop_detection::LiveBridge;
 use netpipe_host::recorded_loops;
 use netpipe_plan::loops::{Path, RecordedPaths, fabric_vlan_of};
 use netpipe_plan::router::names;
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_registry::keys;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName, VlanId};
 use netpipe_sys::lock::FileLock;
@@ -101,7 +101,7 @@ pub(crate) fn leave_looping_vlans(
     ctx: &Context,
     tenant: &TenantName,
     joined: &[JoinedVlan],
-    fatal_networks: NetworksWithFatalErrors<'_>,
+    fatal_networks: FatalErrorScope<'_>,
 ) -> Result<()> {
     let ctx = &ctx.to_uninterruptible();
     let mut outcome = Ok(());
@@ -113,7 +113,7 @@ pub(crate) fn leave_looping_vlans(
             continue;
         };
 
-        let router = HostOrRouterNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
+        let router = RouterStepNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
         let step = router.wrap_step(RouterStep::DelPort(names::layer2_vxlan_ifname(network)));
         Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt).run_steps(&[step])?;
         let error = found.into_error();

@@ -12,7 +12,7 @@ use crate::change_plan::{self, PlannedChange};
 use netpipe_base::Result;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::{DesiredOverlayLink, NetnsConfigObject, names};
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::MulticastSnooping;
@@ -22,7 +22,7 @@ use netpipe_sys::netns::named_netns;
 /// The desired and the actual configuration of one namespace, from which changes are planned. Call
 /// `plan_global_sysctls`, `plan_tunnel_changes` and `plan_remaining_changes`, in that order.
 pub(crate) struct NetnsDiff {
-    netns: HostOrRouterNetns,
+    netns: RouterStepNetns,
     pub desired: BTreeSet<NetnsConfigObject>,
     actual: BTreeSet<NetnsConfigObject>,
     /// The links that this plan creates or recreates, and that therefore have no addresses or
@@ -46,7 +46,7 @@ impl NetnsDiff {
             actual.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&desired))?);
         }
         Ok(Self {
-            netns: HostOrRouterNetns::Router(name.into()),
+            netns: RouterStepNetns::Router(name.into()),
             desired,
             actual,
             recreated_links: BTreeSet::new(),

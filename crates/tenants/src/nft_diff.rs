@@ -9,7 +9,7 @@ use crate::change_plan::PlannedChange;
 use crate::nft::ROUTER_TABLE;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::router::PortForward;
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_sys::firewall::{
     NftFamily, NftReadScope, NftTable, NftTableDiff, NftTableSnapshot, SetElementChanges,
 };
@@ -29,7 +29,7 @@ pub(crate) fn read_table(
 /// router for the change's step. `open_netns` is its namespace, or `None` if that does not exist
 /// yet. Plans nothing for an existing router if the kernel does not support the table's family.
 pub(crate) fn plan_rules_only_table_change(
-    router: &HostOrRouterNetns,
+    router: &RouterStepNetns,
     open_netns: Option<&Netns>,
     table: NftTable,
 ) -> Result<Option<PlannedChange>> {
@@ -56,7 +56,7 @@ pub(crate) fn plan_rules_only_table_change(
 /// Plans to replace the table, or to edit its set elements if only those differ. Returns `None` if
 /// nothing differs. `translated` lists the subnets behind the table's NAT.
 pub(crate) fn plan_table_change(
-    netns: &HostOrRouterNetns,
+    netns: &RouterStepNetns,
     existing: Option<NftTableSnapshot>,
     table: NftTable,
     translated: Vec<IpNetwork>,
@@ -81,7 +81,7 @@ pub(crate) fn plan_table_change(
 }
 
 fn plan_element_edit(
-    netns: &HostOrRouterNetns,
+    netns: &RouterStepNetns,
     name: &'static str,
     edit: SetElementChanges,
 ) -> Option<PlannedChange> {
@@ -102,7 +102,7 @@ pub(crate) fn plan_host_table_deletion(
 ) -> PlannedChange {
     let description = format!("{subject} needs the nftables table `{name}`");
     let step = RouterStep::DelTable(name, existing.elements);
-    PlannedChange::from_step(description, &HostOrRouterNetns::Host, step)
+    PlannedChange::from_step(description, &RouterStepNetns::Host, step)
 }
 
 /// Returns the error for a table on the host that netpipe has created from another state

@@ -6,14 +6,14 @@
 //! read.
 
 pub use crate::object_usage::ownership::{
-    NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
+    ObjectUsage, ObjectUser, RecordedObjectUsers, SharedObjectName,
 };
 pub use crate::object_usage::query::{
     ObjectUsageReader, links_and_networks_of_docker_network, network_objects_of_compose_service,
 };
 
 use crate::ipam::network;
-use crate::object_usage::query::NetworkBridgeOrTunnelRecord;
+use crate::object_usage::query::SharedObjectRecord;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::bridge::{self, ovs_bridge};
@@ -35,15 +35,12 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
 ///
 /// If no topology is being applied, records that a command uses them instead. Skips objects that
 /// have no record, or that are not removed with their last user anyway.
-pub fn claim_for_topology_or_command(
-    ctx: &Context,
-    objects: &[NetworkBridgeOrTunnelName],
-) -> Result<()> {
+pub fn claim_for_topology_or_command(ctx: &Context, objects: &[SharedObjectName]) -> Result<()> {
     let topology = ctx.origin.topology_name();
     let mut usage_reader = ObjectUsageReader::new(ctx);
 
     for object in objects {
-        let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
+        let Some(record) = SharedObjectRecord::find(ctx, object)? else {
             continue;
         };
         let usage = usage_reader.read_usage_for_record(object, Some(&record))?;
@@ -54,13 +51,10 @@ pub fn claim_for_topology_or_command(
         // Whoever uses a tunnel also uses its bridge. The bridge is claimed first: after a crash
         // between the two, a retry would skip a tunnel that is already claimed, and never get to
         // its bridge.
-        if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
+        if let SharedObjectRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
-            claim_for_topology_or_command(
-                ctx,
-                &[NetworkBridgeOrTunnelName::Bridge(bridge.clone())],
-            )?;
+            claim_for_topology_or_command(ctx, &[SharedObjectName::Bridge(bridge.clone())])?;
         }
         let _lock = lock_all_claims_on_host(ctx)?;
         update_object_users_with_retry(ctx, object, |usage| usage.users_after_claim(topology))?;
@@ -70,11 +64,8 @@ pub fn claim_for_topology_or_command(
 
 /// Sets `inherited` in the record of a network, bridge or tunnel, so that its last user removes it
 /// even if that user did not create it. The caller must hold [`lock_all_claims_on_host`].
-pub fn mark_removable_by_last_user(
-    ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
-) -> Result<()> {
-    if NetworkBridgeOrTunnelRecord::find(ctx, object)?.is_none() {
+pub fn mark_removable_by_last_user(ctx: &Context, object: &SharedObjectName) -> Result<()> {
+    if SharedObjectRecord::find(ctx, object)?.is_none() {
         return Ok(());
     }
     update_object_users_with_retry(ctx, object, |usage| {
@@ -88,11 +79,11 @@ pub fn mark_removable_by_last_user(
 /// changes the record meanwhile. Fails if the object has no record.
 fn update_object_users_with_retry(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
 ) -> Result<()> {
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
+        let Some(record) = SharedObjectRecord::find(ctx, object)? else {
             break;
         };
         let usage = ObjectUsageReader::new(ctx).read_usage_for_record(object, Some(&record))?;
@@ -122,13 +113,13 @@ fn update_object_users_with_retry(
 /// network and the store does not respond.
 pub fn release_and_delete_if_last_user(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<bool> {
     // Networks are shared between hosts, so a cached or local copy of the records cannot show that
     // a network is unused.
-    if let NetworkBridgeOrTunnelName::Network(name) = object
+    if let SharedObjectName::Network(name) = object
         && ctx.records.up_to_date_registry()?.is_none()
     {
         return Err(Error::conflict(format!(
@@ -157,15 +148,14 @@ enum ReleaseAttempt {
 /// Reads who uses `object`, and then removes either the object or only the claim of `user`.
 fn attempt_release(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<ReleaseAttempt> {
     // A user that did not create the object has nothing to do if `sharing` is empty: the record
     // does not list that user, and only the creator removes such an object.
-    let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
-    let recorded_users =
-        record.as_ref().map_or_default(NetworkBridgeOrTunnelRecord::recorded_users);
+    let record = SharedObjectRecord::find(ctx, object)?;
+    let recorded_users = record.as_ref().map_or_default(SharedObjectRecord::recorded_users);
     if !is_creator && recorded_users.sharing.is_empty() {
         return Ok(ReleaseAttempt::NothingRemoved);
     }
@@ -191,19 +181,19 @@ fn attempt_release(
 /// Removes an object in which `usage_reader` has found no other user.
 fn attempt_removal(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
-    record: Option<&NetworkBridgeOrTunnelRecord>,
+    object: &SharedObjectName,
+    record: Option<&SharedObjectRecord>,
     usage_reader: &ObjectUsageReader<'_>,
 ) -> Result<ReleaseAttempt> {
     // A network without a record is already gone. A bridge or tunnel may still be in the kernel, so
     // those go on to be deleted.
-    if record.is_none() && matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
+    if record.is_none() && matches!(object, SharedObjectName::Network(_)) {
         return Ok(ReleaseAttempt::NothingRemoved);
     }
 
     // An unmanaged network is only a record. The deletion fails if a host has started to use the
     // network since `all_hosts_records` were read.
-    if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record
+    if let Some(SharedObjectRecord::Network(name, network)) = record
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
     {
@@ -222,18 +212,13 @@ fn attempt_removal(
 
 /// Removes a network, bridge or tunnel regardless of its recorded users, and returns whether it
 /// existed.
-pub fn delete_object_despite_claims(
-    ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
-) -> Result<bool> {
+pub fn delete_object_despite_claims(ctx: &Context, object: &SharedObjectName) -> Result<bool> {
     match object {
-        NetworkBridgeOrTunnelName::Network(name) => network::delete(ctx, name),
-        NetworkBridgeOrTunnelName::Tunnel(name) => {
+        SharedObjectName::Network(name) => network::delete(ctx, name),
+        SharedObjectName::Tunnel(name) => {
             crate::guarded_host_tunnel::delete_and_update_nat(ctx, name)
         }
-        NetworkBridgeOrTunnelName::Bridge(name) => {
-            bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?)
-        }
+        SharedObjectName::Bridge(name) => bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?),
     }
 }
 
@@ -241,22 +226,22 @@ pub fn delete_object_despite_claims(
 /// read.
 fn write_object_users_if_unchanged(
     ctx: &Context,
-    record: &NetworkBridgeOrTunnelRecord,
+    record: &SharedObjectRecord,
     users: RecordedObjectUsers,
 ) -> Result<bool> {
     let registry = ctx.registry()?;
     match record {
-        NetworkBridgeOrTunnelRecord::Network(name, before) => {
+        SharedObjectRecord::Network(name, before) => {
             write_network_users_if_unchanged(ctx, &registry, name, before, users)
         }
-        NetworkBridgeOrTunnelRecord::Bridge(before) => {
+        SharedObjectRecord::Bridge(before) => {
             let _lock = ctx.lock_bridge(&before.name)?;
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
             registry.update_record_users(&**before, &after)
         }
-        NetworkBridgeOrTunnelRecord::Tunnel(before) => {
+        SharedObjectRecord::Tunnel(before) => {
             let _lock = ctx.lock_tunnel(&before.name)?;
             let mut after = before.clone();
             after.topology = users.owner;
@@ -294,6 +279,6 @@ fn write_network_users_if_unchanged(
     Ok(is_written)
 }
 
-fn concurrent_change_error(object: &NetworkBridgeOrTunnelName) -> Error {
+fn concurrent_change_error(object: &SharedObjectName) -> Error {
     Error::failed(format!("another process has changed or removed {object}")).with_hint("try again")
 }

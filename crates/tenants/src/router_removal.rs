@@ -4,7 +4,7 @@ use crate::change_plan::ConvergePlan;
 use crate::gateway_update::{
     ALL_NETWORKS_FATAL, GatewayUpdate, converge_gateway, lock_and_read_networks,
 };
-use crate::router::compare::RouterCreateOrRemovePolicy;
+use crate::router::compare::RouterSyncPolicy;
 use crate::router::vlan_link;
 use crate::{lookup, router};
 use netpipe_base::Result;
@@ -22,11 +22,7 @@ pub(super) fn remove_router_if_unused(
     let managed_networks = lookup::read_managed_networks(ctx)?;
     // If the tenant has no networks left, converging its router removes the router.
     if !managed_networks.tenants.contains_key(tenant) {
-        let policy = if force {
-            RouterCreateOrRemovePolicy::Force
-        } else {
-            RouterCreateOrRemovePolicy::None
-        };
+        let policy = if force { RouterSyncPolicy::Force } else { RouterSyncPolicy::None };
         return converge_gateway(
             ctx,
             GatewayUpdate { policy, ..GatewayUpdate::for_router(tenant) },
@@ -64,7 +60,7 @@ fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
         &managed_networks,
         tenant,
         &removed_networks,
-        RouterCreateOrRemovePolicy::None,
+        RouterSyncPolicy::None,
     )?;
     // Keep the router if its removal cannot be planned. That happens if a container's port is still
     // in the router, because the container has no record or its namespace is about to be deleted.

@@ -1,6 +1,6 @@
 //! The kernel state and the records of one tenant's router, read together for a comparison.
 
-use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
+use crate::managed_network::{ManagedNetworks, TenantNetworksView};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
@@ -23,7 +23,7 @@ pub(crate) struct RouterSnapshot<'s> {
 /// not exist, or if the tenant has no networks, which may mean that the wrong store is in use.
 pub(crate) fn with_freshly_read_snapshot<T: Default>(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
 ) -> Result<T> {
     let router = RouterNetnsHandle::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
@@ -50,7 +50,7 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
 /// router's uplink. Skips the search if `has_router` is false and no attachment uses the uplink.
 pub(crate) fn list_routed_attachments(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     has_router: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;

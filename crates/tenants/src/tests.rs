@@ -13,7 +13,7 @@ use crate::ports::desired::PortForwardMaps;
 use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward, allocation, names};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_spec::{FabricTransport, NetworkName, StoreId};
 use netpipe_sys::firewall::IpFamily;
 
@@ -235,7 +235,7 @@ fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
         allocation::choose_tenant_number(
             &name.parse().unwrap(),
             &records,
-            &UsedOrRetiredTenantNumbers::default(),
+            &TakenTenantNumbers::default(),
         )
         .unwrap()
     };

@@ -99,7 +99,7 @@ impl FabricAddArgs {
 fn install_man_pages_if_systemd(out: &ConsolePrinter) {
     if systemd::is_init_system() {
         let paths = SetupPaths::for_this_host();
-        let manual_files = setup::render_man_and_completions(&paths);
+        let manual_files = setup::render_shell_help_files(&paths);
         setup::sync_man_and_completion_files(manual_files, &paths, false, out);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::UnderlayAddressAndMtuArgs;
+use super::UnderlayArgs;
 use crate::cli::setup;
 use netpipe_base::{Result, ResultExt as _, command, decode_text, file};
 use netpipe_console::GlobalOptions;
@@ -18,7 +18,7 @@ use netpipe_fabric::{
     UnderlayOptions, not_in_fabric_error,
 };
 use netpipe_host::firewall_check;
-use netpipe_host::setup::man_pages::ManPagesAndCompletions;
+use netpipe_host::setup::man_pages::ShellHelpFiles;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_sys::signal::Interrupt;
@@ -36,7 +36,7 @@ pub(super) fn init_fabric(
     global: &GlobalOptions,
     out: &ConsolePrinter,
     init_options: FabricInitOptions,
-    underlay: UnderlayAddressAndMtuArgs,
+    underlay: UnderlayArgs,
 ) -> Result<()> {
     let recover = init_options.recover;
     let changes_mtu = underlay.mtu.is_some();
@@ -141,12 +141,12 @@ fn enrol_and_install_man_pages(
 /// The manual pages and completions, which a thread renders during an enrolment.
 pub(super) struct PendingManPages {
     /// `None` on a host without systemd, where the enrolment installs nothing.
-    render_thread: Option<JoinHandle<Result<ManPagesAndCompletions>>>,
+    render_thread: Option<JoinHandle<Result<ShellHelpFiles>>>,
 }
 
 impl PendingManPages {
     pub(super) fn start_rendering() -> Self {
-        let render = || setup::render_man_and_completions(&SetupPaths::for_this_host());
+        let render = || setup::render_shell_help_files(&SetupPaths::for_this_host());
         Self { render_thread: systemd::is_init_system().then(|| std::thread::spawn(render)) }
     }
 

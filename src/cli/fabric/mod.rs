@@ -74,7 +74,7 @@ Examples:
   netpipe fabric init --kv https://10.0.0.9:2379 --kv-cacert ca.crt")]
     Init {
         #[command(flatten)]
-        own: UnderlayAddressAndMtuArgs,
+        own: UnderlayArgs,
         /// The tunnel protocol between hosts: wireguard, or the unencrypted vxlan or gre [default: wireguard]
         #[arg(long, value_name = "TRANSPORT")]
         transport: Option<FabricTransport>,
@@ -112,7 +112,7 @@ Examples:
         /// input
         token: String,
         #[command(flatten)]
-        own: UnderlayAddressAndMtuArgs,
+        own: UnderlayArgs,
         /// This host's UDP port for WireGuard [default: the fabric's port, or the next free port]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
@@ -179,7 +179,7 @@ Examples:
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
-        own: UnderlayAddressAndMtuArgs,
+        own: UnderlayArgs,
     },
     /// Show the hosts of the fabric, test the connection to each, and suggest fixes
     ///
@@ -200,7 +200,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub struct UnderlayAddressAndMtuArgs {
+pub struct UnderlayArgs {
     /// The fixed address at which other hosts reach this host [default: the source address of the
     /// route to the other hosts]
     #[arg(long, value_name = "ADDRESS")]
@@ -210,8 +210,8 @@ pub struct UnderlayAddressAndMtuArgs {
     mtu: Option<u32>,
 }
 
-impl From<UnderlayAddressAndMtuArgs> for UnderlayOptions {
-    fn from(UnderlayAddressAndMtuArgs { advertise, mtu }: UnderlayAddressAndMtuArgs) -> Self {
+impl From<UnderlayArgs> for UnderlayOptions {
+    fn from(UnderlayArgs { advertise, mtu }: UnderlayArgs) -> Self {
         Self { advertise, mtu, port: None }
     }
 }

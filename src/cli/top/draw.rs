@@ -10,8 +10,8 @@ use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
 use super::columns::{self, Field, SPARKLINE_BARS};
 use super::screen_state::{
-    CPU_HISTORY_SAMPLES, ContainerSortKey, NetworkHeadingOrContainerRow, ScreenState,
-    container_network_labels, total_traffic_rate,
+    CPU_HISTORY_SAMPLES, ContainerSortKey, ScreenState, TopTableRow, container_network_labels,
+    total_traffic_rate,
 };
 use netpipe_observe::service::ServiceView;
 use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
@@ -144,8 +144,8 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
 
     let rows = table_rows.iter().map(|table_row| match table_row {
         // Leave an empty row for each group heading, which is drawn afterwards.
-        NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
-        NetworkHeadingOrContainerRow::Container(index) => {
+        TopTableRow::Group(..) => Row::default().height(1),
+        TopTableRow::Container(index) => {
             let cells = columns.iter().map(|column| column.cells[*index].as_str());
             Row::new(cells).style(container_style(&screen.containers()[*index]))
         }
@@ -164,14 +164,14 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
 /// Draws the group headings over their empty rows in the table, because each spans the whole line.
 fn draw_group_headings(
     screen: &ScreenState,
-    table_rows: &[NetworkHeadingOrContainerRow],
+    table_rows: &[TopTableRow],
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
     let mut headings = Vec::new();
     let mut areas = Vec::new();
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
-        if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
+        if let TopTableRow::Group(name, count) = table_row {
             headings.push(format!("{name} ({count})"));
             areas.push(row_area);
         }

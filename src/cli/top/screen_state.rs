@@ -72,7 +72,7 @@ pub(super) struct ScreenState {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NetworkHeadingOrContainerRow {
+pub(super) enum TopTableRow {
     /// A heading: the network's label and its number of containers.
     Group(String, usize),
     /// A container, as an index into `ScreenState::containers`.
@@ -172,8 +172,8 @@ impl ScreenState {
         }
     }
 
-    pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
-        use NetworkHeadingOrContainerRow::{Container, Group};
+    pub fn table_rows(&self) -> Vec<TopTableRow> {
+        use TopTableRow::{Container, Group};
 
         let containers = self.containers();
         let mut shown: Vec<usize> = (0..containers.len())
@@ -204,13 +204,10 @@ impl ScreenState {
 
     /// Returns at most `max_rows` rows, scrolled to include the selection, and the selection's
     /// index among them.
-    pub fn visible_rows(
-        &self,
-        max_rows: usize,
-    ) -> (Vec<NetworkHeadingOrContainerRow>, Option<usize>) {
+    pub fn visible_rows(&self, max_rows: usize) -> (Vec<TopTableRow>, Option<usize>) {
         let rows = self.table_rows();
-        let mut container_rows = (0..rows.len())
-            .filter(|index| matches!(rows[*index], NetworkHeadingOrContainerRow::Container(_)));
+        let mut container_rows =
+            (0..rows.len()).filter(|index| matches!(rows[*index], TopTableRow::Container(_)));
         let selected = container_rows.nth(self.selected);
         // If the selected row would be below the screen, scroll just far enough to make it the last
         // row.
@@ -242,8 +239,8 @@ impl ScreenState {
 
     fn listed_container_indices(&self) -> impl Iterator<Item = usize> {
         self.table_rows().into_iter().filter_map(|line| match line {
-            NetworkHeadingOrContainerRow::Container(index) => Some(index),
-            NetworkHeadingOrContainerRow::Group(..) => None,
+            TopTableRow::Container(index) => Some(index),
+            TopTableRow::Group(..) => None,
         })
     }
 

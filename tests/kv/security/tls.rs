@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use netpipe_kv_server::certs::{self, CertGenerationOptions};
-use netpipe_kv_server::tls::{PeerConnector, ReloadingTls, TlsPathsAndPolicy};
+use netpipe_kv_server::tls::{PeerConnector, ReloadingTls, TlsEndpointConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
@@ -72,7 +72,7 @@ fn real_etcd_works_with_the_certificates() {
 }
 
 /// Adds `root` and `alice`, without passwords: etcdctl would ask for them.
-fn add_users(files: TlsPathsAndPolicy, port: u16) {
+fn add_users(files: TlsEndpointConfig, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
@@ -96,11 +96,11 @@ fn a_certificate_is_a_user() {
     let pki = pki.path();
     make(pki, &[]);
     make(pki, &["alice"]);
-    let files = |name: &str| TlsPathsAndPolicy {
+    let files = |name: &str| TlsEndpointConfig {
         cert: pki.join(format!("{name}.crt")),
         key: pki.join(format!("{name}.key")),
         trusted_ca: Some(pki.join("ca.crt")),
-        ..TlsPathsAndPolicy::default()
+        ..TlsEndpointConfig::default()
     };
     let file = |flag: &str, file: &str| format!("--{flag}={}", pki.join(file).display());
     let netpipe = member_with_tls(&[

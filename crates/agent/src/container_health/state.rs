@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use netpipe_containers::events::ContainerHealthEvent;
-use netpipe_containers::health::{ContainerHealthAndSignals, SentSignals};
+use netpipe_containers::health::{ContainerRunStatus, SentSignals};
 use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
 
@@ -82,7 +82,7 @@ impl ContainerHealthState {
     /// Returns false if an event has arrived since, which makes the response outdated.
     pub fn apply_engine_status(
         &mut self,
-        status: ContainerHealthAndSignals,
+        status: ContainerRunStatus,
         event_count_at_query: u64,
     ) -> bool {
         self.stop_signals = Some(status.stop_signals);
@@ -106,11 +106,8 @@ impl ContainerHealthState {
     /// Returns whether the container was sent a signal that stops it. Other signals, such as SIGHUP
     /// for a reload, leave it running.
     fn has_had_stop_signal(&self) -> bool {
-        let mut fatal_signals = self
-            .stop_signals
-            .iter()
-            .flatten()
-            .chain(&ContainerHealthAndSignals::TERMINATION_SIGNALS);
+        let mut fatal_signals =
+            self.stop_signals.iter().flatten().chain(&ContainerRunStatus::TERMINATION_SIGNALS);
         fatal_signals.any(|number| self.signals.sent.contains(number))
     }
 
@@ -156,14 +153,12 @@ impl ContainerHealthState {
 #[cfg(test)]
 mod tests {
     use super::BackendHealth::{self, Healthy, Paused, Starting, Stopped, Stopping, Unhealthy};
-    use super::{
-        ContainerHealthAndSignals, ContainerHealthEvent, ContainerHealthState, SentSignals,
-    };
+    use super::{ContainerHealthEvent, ContainerHealthState, ContainerRunStatus, SentSignals};
 
     const NETNS_COOKIE: u64 = 7;
 
-    fn container_status(health: BackendHealth, signals: SentSignals) -> ContainerHealthAndSignals {
-        ContainerHealthAndSignals {
+    fn container_status(health: BackendHealth, signals: SentSignals) -> ContainerRunStatus {
+        ContainerRunStatus {
             health,
             stop_signals: vec![libc::SIGQUIT],
             signals,

@@ -18,7 +18,7 @@ use std::collections::HashMap;
 
 use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::record_change::RecordBeforeAndAfter;
+use netpipe_registry::record_change::RecordTransition;
 use netpipe_spec::Mac;
 
 /// Turns the changes of attachment records, fed in order, into `Attached` and `Detached` events.
@@ -56,7 +56,7 @@ impl AttachEventTracker {
     pub fn track_record_change(
         &mut self,
         key: &[u8],
-        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+        record: &RecordTransition<'_, AttachmentRecord>,
     ) -> Option<AgentEvent> {
         let [before, after] = record.before_and_after();
         // Take out what earlier changes have left behind. The branches below put back whatever the
@@ -114,7 +114,7 @@ fn build_event(kind: AgentEventKind, record: &AttachmentRecord) -> AgentEvent {
 mod tests {
     use serde_json::json;
 
-    use super::{AttachEventTracker, RecordBeforeAndAfter};
+    use super::{AttachEventTracker, RecordTransition};
 
     fn events_for_states(states: &[(&str, u64)]) -> String {
         feed_states_to_tracker(&mut AttachEventTracker::default(), "web", states)
@@ -140,8 +140,7 @@ mod tests {
         let key = &format!("/netpipe/v1/attachments/h/{target}/eth1").into_bytes();
         let events = values.windows(2).filter_map(|pair| {
             let [before, now] = [0, 1].map(|index| pair[index].as_ref().map(String::as_bytes));
-            tracker
-                .track_record_change(key, &RecordBeforeAndAfter::for_attachment(key, before, now))
+            tracker.track_record_change(key, &RecordTransition::for_attachment(key, before, now))
         });
         events.map(|event| event.event).collect::<Vec<_>>().join(" ")
     }

@@ -32,14 +32,14 @@ struct WatchedNamespace {
     router: Option<TenantName>,
 }
 
-pub struct WatchedNamespacesAndFiles {
+pub struct KernelEventWatches {
     /// The watched namespaces, keyed by their ID on the host (nsid).
     namespaces: Mutex<HashMap<i32, WatchedNamespace>>,
     inotify: Inotify,
     directories: Mutex<HashMap<WatchDescriptor, PathBuf>>,
 }
 
-impl WatchedNamespacesAndFiles {
+impl KernelEventWatches {
     pub fn has_namespace(&self, cookie: u64) -> bool {
         lock_ignoring_poison(&self.namespaces).values().any(|watched| watched.cookie == cookie)
     }
@@ -99,7 +99,7 @@ impl WatchedNamespacesAndFiles {
 
 struct KernelEventSource {
     inbox: Arc<WorkInbox>,
-    watches: Arc<WatchedNamespacesAndFiles>,
+    watches: Arc<KernelEventWatches>,
     rtnetlink: RtnetlinkSubscription,
     firewall: FirewallSubscription,
     /// The last known state of the host's links, keyed by index.
@@ -111,10 +111,10 @@ struct KernelEventSource {
 }
 
 /// The returned handle adds namespaces and files to the watch.
-pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
+pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<KernelEventWatches>> {
     let failure_message = || "cannot subscribe to the kernel's events".to_owned();
     let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
-    let watches = Arc::new(WatchedNamespacesAndFiles {
+    let watches = Arc::new(KernelEventWatches {
         namespaces: Mutex::default(),
         inotify: Inotify::init(flags).or_fail_with(failure_message)?,
         directories: Mutex::default(),

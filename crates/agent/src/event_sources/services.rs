@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::record_change::RecordBeforeAndAfter;
+use netpipe_registry::record_change::RecordTransition;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::ServiceName;
 
@@ -13,7 +13,7 @@ const REMOVED_BACKEND_STATE: &str = "removed";
 
 pub fn host_drain_change_to_event(
     host: &str,
-    drain: &RecordBeforeAndAfter<'_, ()>,
+    drain: &RecordTransition<'_, ()>,
 ) -> Option<AgentEvent> {
     let kind = match (drain.before.exists(), drain.now.exists()) {
         (false, true) => AgentEventKind::HostDrained,
@@ -27,7 +27,7 @@ pub fn host_drain_change_to_event(
 /// name.
 pub fn backend_change_to_events(
     local_host: &str,
-    record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+    record: &RecordTransition<'_, AttachmentRecord>,
 ) -> Vec<AgentEvent> {
     // Ignore a record until Docker has started its container. Until then the record has a
     // placeholder name, which would mean nothing in an event.
@@ -78,7 +78,7 @@ fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceNam
 mod tests {
     use serde_json::json;
 
-    use super::{RecordBeforeAndAfter, backend_change_to_events, host_drain_change_to_event};
+    use super::{RecordTransition, backend_change_to_events, host_drain_change_to_event};
     use netpipe_registry::keys;
     use netpipe_registry::record_change::RecordChange;
 
@@ -95,11 +95,7 @@ mod tests {
         let [before, now] = [0, 1].map(|index| values[index].as_ref().map(String::as_bytes));
         let events = backend_change_to_events(
             "h",
-            &RecordBeforeAndAfter::for_attachment(
-                b"/netpipe/v1/attachments/h/web/eth1",
-                before,
-                now,
-            ),
+            &RecordTransition::for_attachment(b"/netpipe/v1/attachments/h/web/eth1", before, now),
         );
         events.into_iter().filter_map(|event| event.detail).collect()
     }

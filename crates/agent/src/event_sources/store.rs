@@ -19,7 +19,7 @@ use netpipe_context::records::host_query;
 use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
-use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
+use netpipe_registry::record_change::{RecordCacheEvent, RecordChange, RecordTransition};
 use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host_records, keys};
 use netpipe_spec::{NetworkName, NetworkSpec, PortMapping, Target};
@@ -83,7 +83,7 @@ impl StoreEventSource {
         match change {
             // Each running agent keeps a key in the store, by which the other hosts know that it is
             // there. If this agent's own key has disappeared, it has to be written again.
-            RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
+            RecordChange::Agent(host, RecordTransition { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
                 // Another boot of this host sets `is_probed` to ask whether this agent still runs.
                 let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
@@ -125,7 +125,7 @@ impl StoreEventSource {
             RecordChange::Other(_) if key == keys::tenant_numbers_key() => {
                 self.inbox.add(WorkKey::Store, Duration::ZERO);
             }
-            RecordChange::Other(RecordBeforeAndAfter { now, .. }) => {
+            RecordChange::Other(RecordTransition { now, .. }) => {
                 self.queue_work_for_key(key, !now.exists());
                 self.handle_hooks_or_query_change(key, now.bytes);
             }
@@ -194,7 +194,7 @@ impl StoreEventSource {
     fn handle_network_change(
         &self,
         name: &NetworkName,
-        record: &RecordBeforeAndAfter<'_, NetworkRecord>,
+        record: &RecordTransition<'_, NetworkRecord>,
         contents: &CacheContents,
     ) {
         // Refresh the container devices and the local copy, which include all networks.
@@ -290,7 +290,7 @@ impl StoreEventSource {
 
     /// Queues a check of the records if an address of this host is disputed, and a refresh of the
     /// local copy if this host has lost a reservation.
-    fn handle_address_change(&self, record: &RecordBeforeAndAfter<'_, AddressRecord>) {
+    fn handle_address_change(&self, record: &RecordTransition<'_, AddressRecord>) {
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
         };
@@ -309,7 +309,7 @@ impl StoreEventSource {
         }
     }
 
-    fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
+    fn handle_backend_change(&self, record: &RecordTransition<'_, AttachmentRecord>) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
         let [old_claims, new_claims] =
@@ -326,7 +326,7 @@ impl StoreEventSource {
     fn handle_local_attachment_change(
         &mut self,
         key: &[u8],
-        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+        record: &RecordTransition<'_, AttachmentRecord>,
     ) {
         let event = self.attachments.track_record_change(key, record);
         if let Some(event) = &event {

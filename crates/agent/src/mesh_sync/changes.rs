@@ -17,10 +17,10 @@ use netpipe_context::Context;
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
-use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
+use netpipe_registry::record_change::{RecordCacheEvent, RecordChange, RecordTransition};
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::CacheContents;
-use netpipe_tenants::mesh::member::AttachmentIdAndAccessListNames;
+use netpipe_tenants::mesh::member::AccessListIdentity;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
@@ -49,12 +49,12 @@ pub(super) struct MeshChangePlanner {
     host: String,
     /// This host's settings for the overlay, or `None` if the host is in no fabric.
     overlay: Option<LocalOverlayConfig>,
-    pub shared: Arc<PendingSaveAndResyncFlags>,
+    pub shared: Arc<MeshSyncProgressFlags>,
 }
 
 /// The flags that the change planner shares with the [revision publisher](super::progress).
 #[derive(Default)]
-pub(super) struct PendingSaveAndResyncFlags {
+pub(super) struct MeshSyncProgressFlags {
     /// Whether some hosts have yet to republish their records to a restored store.
     pub awaits_hosts: AtomicBool,
     /// Whether the other hosts' records have changed since they were last saved to disk.
@@ -189,7 +189,7 @@ impl MeshChangePlanner {
         &self,
         network: &NetworkName,
         ip: IpAddr,
-        record: &RecordBeforeAndAfter<'_, AddressRecord>,
+        record: &RecordTransition<'_, AddressRecord>,
         contents: &CacheContents,
     ) -> Option<RouterWorkerMessage> {
         let overlay = self.overlay?;
@@ -202,13 +202,13 @@ impl MeshChangePlanner {
         let tenant = decode_cached_record::<NetworkRecord>(contents, &keys::network_key(network))?
             .spec
             .tenant?;
-        let node_and_vtep_records = new_host.and_then(|host| {
+        let fabric_host_records = new_host.and_then(|host| {
             let node = decode_cached_record(contents, &keys::node_enrolment_key(host));
             let vtep = decode_cached_record(contents, &keys::vtep_key(host));
             node.zip(vtep)
         });
         // Without a known remote host, the route is removed.
-        let route = node_and_vtep_records
+        let route = fabric_host_records
             .map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
         Some(RouterWorkerMessage::Apply(tenant, MeshChange::Route(ip, route)))
     }
@@ -216,7 +216,7 @@ impl MeshChangePlanner {
     fn actions_for_remote_attachment(
         &self,
         key: &[u8],
-        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+        record: &RecordTransition<'_, AttachmentRecord>,
         contents: &CacheContents,
     ) -> Vec<MeshSyncAction> {
         let host = keys::parse_attachment_id(key).map_or_default(|id| id.host);
@@ -270,7 +270,7 @@ fn affects_progress(event: &RecordCacheEvent<'_>) -> bool {
 
 /// Returns whether the agent on the host that owns, or owned, the address is not running.
 fn is_owner_agent_absent(
-    record: &RecordBeforeAndAfter<'_, AddressRecord>,
+    record: &RecordTransition<'_, AddressRecord>,
     contents: &CacheContents,
 ) -> bool {
     let address = record.now.get().or(record.before.get());
@@ -289,7 +289,7 @@ fn plan_access_list_name_changes(
     let [old_names, new_names] = records.map(|record| {
         let record = record?;
         let tenant = record.tenant.as_ref()?;
-        let names_by_ip = AttachmentIdAndAccessListNames::address_map_from_record(record);
+        let names_by_ip = AccessListIdentity::address_map_from_record(record);
         Some((tenant, names_by_ip))
     });
     let mut actions = Vec::new();

@@ -26,7 +26,7 @@ use std::sync::mpsc::{self, Sender, SyncSender};
 use std::time::Duration;
 
 use crate::inbox::{WorkInbox, WorkKey};
-use changes::{MeshChangePlanner, MeshSyncAction, PendingSaveAndResyncFlags};
+use changes::{MeshChangePlanner, MeshSyncAction, MeshSyncProgressFlags};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_reconcile::ObjectKind;
@@ -117,7 +117,7 @@ enum Worker {
 
 impl Worker {
     /// Leaves the changes of a failed batch to the reconciler.
-    fn handle_failure(self, error: &Error, shared: &PendingSaveAndResyncFlags, inbox: &WorkInbox) {
+    fn handle_failure(self, error: &Error, shared: &MeshSyncProgressFlags, inbox: &WorkInbox) {
         // Other hosts wait for names and backends, so the routers must be verified before this host
         // reports these changes as applied.
         if matches!(self, Self::Backends | Self::Names) {
@@ -137,7 +137,7 @@ struct WorkerSpawner<'a> {
     settings: &'a ResolvedHostOptions,
     cache: &'a RecordCache,
     inbox: &'a Arc<WorkInbox>,
-    shared: &'a Arc<PendingSaveAndResyncFlags>,
+    shared: &'a Arc<MeshSyncProgressFlags>,
 }
 
 impl WorkerSpawner<'_> {

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use super::changes::PendingSaveAndResyncFlags;
+use super::changes::MeshSyncProgressFlags;
 use super::save::{MIN_SAVE_INTERVAL, MeshSaver};
 use super::{RouterWorkerMessage, open_context_without_store_wait};
 use netpipe_base::Result;
@@ -40,7 +40,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct AppliedRevisionPublisher {
     pub settings: ResolvedHostOptions,
     pub cache: RecordCache,
-    pub shared: Arc<PendingSaveAndResyncFlags>,
+    pub shared: Arc<MeshSyncProgressFlags>,
     /// The channels to the threads that update names and backends.
     pub workers: [Sender<RouterWorkerMessage>; 2],
     pub saver: Arc<MeshSaver>,

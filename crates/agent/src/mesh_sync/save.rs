@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::changes::PendingSaveAndResyncFlags;
+use super::changes::MeshSyncProgressFlags;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::Context;
 use netpipe_registry::cache::RecordCache;
@@ -24,7 +24,7 @@ pub(crate) struct MeshSaver {
     state_dir: PathBuf,
     host: String,
     cache: RecordCache,
-    shared: Arc<PendingSaveAndResyncFlags>,
+    shared: Arc<MeshSyncProgressFlags>,
     /// Locked during a save, so that the agent's final save waits for a save in progress.
     last: Mutex<LastSave>,
 }
@@ -41,7 +41,7 @@ impl MeshSaver {
     pub(super) fn new(
         ctx: &Context,
         cache: &RecordCache,
-        shared: &Arc<PendingSaveAndResyncFlags>,
+        shared: &Arc<MeshSyncProgressFlags>,
     ) -> Self {
         Self {
             state_dir: ctx.state_dir.clone(),

@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 
 use crate::discovery::DiscoveryServer;
 use crate::event_loop::WorkRunner;
-use crate::event_sources::kernel::WatchedNamespacesAndFiles;
+use crate::event_sources::kernel::KernelEventWatches;
 use crate::event_sources::ovsdb::OvsdbWatchers;
 use crate::inbox::{REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
 use crate::queue::{WorkHealthChange, WorkOutcome};
@@ -71,7 +71,7 @@ pub struct AgentSharedResources {
     pub engines: Vec<PathBuf>,
     pub inbox: Arc<WorkInbox>,
     pub reporter: Arc<AgentReporter>,
-    pub watches: Arc<WatchedNamespacesAndFiles>,
+    pub watches: Arc<KernelEventWatches>,
     pub docker: Arc<DockerDriver>,
     pub discovery: Arc<DiscoveryServer>,
     pub ovsdb_watchers: OvsdbWatchers,

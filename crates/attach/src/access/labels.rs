@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::access::{self, LabelOrAccessListWarning};
+use crate::access::{self, AccessConfigWarning};
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_containers::{EngineClient, EngineLabels, ListedContainer, compose, starting};
 use netpipe_context::Context;
@@ -24,7 +24,7 @@ use netpipe_spec::labels::{
 };
 use netpipe_spec::{
     AccessLists, ContainerLabels, NetworkName, NetworkSpec, ParsedServiceLabel, PortIndex,
-    PortMapping, ServiceName, ServicesAndPorts, escape_and_truncate,
+    PortMapping, ServiceExposureLabels, ServiceName, escape_and_truncate,
 };
 
 /// The length of a short container id, which is one of the container's names on Docker networks.
@@ -108,7 +108,7 @@ pub(crate) fn save_lists_of_recreated_container(
 pub fn find_ineffective_label_warnings(
     ctx: &Context,
     id: Option<&str>,
-) -> Result<Vec<LabelOrAccessListWarning>> {
+) -> Result<Vec<AccessConfigWarning>> {
     let mut engine = ctx.connect_engine()?;
     let mut warnings = Vec::new();
     let requested_ids = id.as_slice();
@@ -148,11 +148,11 @@ struct LabelFindings {
 }
 
 impl LabelFindings {
-    fn into_warnings(self, container: &ListedContainer) -> Vec<LabelOrAccessListWarning> {
+    fn into_warnings(self, container: &ListedContainer) -> Vec<AccessConfigWarning> {
         let name = escape_and_truncate(&container.name);
         let mut warnings = Vec::new();
         for (messages, is_mistake) in [(self.mistakes, true), (self.notices, false)] {
-            warnings.extend(messages.iter().map(|message| LabelOrAccessListWarning {
+            warnings.extend(messages.iter().map(|message| AccessConfigWarning {
                 subject: container.name.clone(),
                 text: format!("container `{name}`: {message}"),
                 is_mistake,
@@ -369,11 +369,11 @@ fn compare_labels_with_links(
         Err(error) => mistakes.push(format_error_with_hints(&error)),
     }
 
-    match labels.services_and_ports {
-        Ok(services_and_ports) => mistakes.extend(unapplied_service_or_port_warning(
+    match labels.service_exposure {
+        Ok(service_exposure) => mistakes.extend(unapplied_service_or_port_warning(
             networks,
             container,
-            &services_and_ports,
+            &service_exposure,
             links,
         )),
         Err(error) => mistakes.push(format_error_with_hints(&error)),
@@ -477,7 +477,7 @@ fn label_only_narrows_default_warning(
 fn unapplied_service_or_port_warning(
     networks: &NetworksByName,
     container: &ListedContainer,
-    requested: &ServicesAndPorts,
+    requested: &ServiceExposureLabels,
     links: &[AttachmentRecord],
 ) -> Option<String> {
     let services = || links.iter().flat_map(AttachmentRecord::services);

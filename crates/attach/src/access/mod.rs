@@ -171,7 +171,7 @@ fn load_network_for_access_lists(
     }
 }
 
-pub struct LabelOrAccessListWarning {
+pub struct AccessConfigWarning {
     /// The container or network that the warning is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
     pub text: String,
@@ -188,7 +188,7 @@ pub struct LabelOrAccessListWarning {
 pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
-) -> Result<Vec<LabelOrAccessListWarning>> {
+) -> Result<Vec<AccessConfigWarning>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
@@ -208,7 +208,7 @@ pub fn unknown_client_warnings(
             .entry(tenants.clone())
             .or_insert_with(|| KnownClients::in_tenants(&tenants, &names_by_tenant, &networks));
         for client in find_unknown_clients(list, &tenants, known) {
-            warnings.push(LabelOrAccessListWarning {
+            warnings.push(AccessConfigWarning {
                 // Do not report a stopped container's name, such as `app`, as a misspelling of
                 // `api`.
                 is_mistake: client.is_likely_mistake
@@ -218,7 +218,7 @@ pub fn unknown_client_warnings(
             });
         }
         for lint in list.lint_warnings() {
-            warnings.push(LabelOrAccessListWarning {
+            warnings.push(AccessConfigWarning {
                 subject: subject.replace('`', ""),
                 text: format!("in the list `in` of {subject}, {lint}"),
                 is_mistake: false,

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
-use super::host_snapshot::HostLinksAndNetworks;
+use super::host_snapshot::HostSnapshot;
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use super::target_plan::{
-    AttachBatchMode, OpenTargetWithRequests, ReplacedRecord, TargetAttachPlan, not_batchable_error,
+    AttachBatchMode, ReplacedRecord, TargetAttachInputs, TargetAttachPlan, not_batchable_error,
 };
 use crate::change::remove;
 use crate::change::transaction::{
-    self, PendingRecordAndNewIps, PerTargetResults, TargetStepsAndReservations,
+    self, AttachmentReservation, PerTargetResults, TargetTransaction,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -45,8 +45,7 @@ pub(super) fn create_attachment(
         ProbeTiming::AfterUnlocking
     };
     loop {
-        let target =
-            OpenTargetWithRequests { open_target, requests: &[request], records, replaced };
+        let target = TargetAttachInputs { open_target, requests: &[request], records, replaced };
         let attempt = create_attachments(ctx, vec![target], AttachBatchMode::Unbatched)
             .and_then(transaction::extract_only_attachment_result);
         if let Some(outcome) = finish_or_prepare_retry(ctx, open_target, request, timing, attempt)?
@@ -62,7 +61,7 @@ pub(super) fn create_attachment(
 /// Locking, planning or reserving failed, so no attachment was created.
 pub(super) fn create_attachments(
     ctx: &Context,
-    mut targets: Vec<OpenTargetWithRequests<'_, '_>>,
+    mut targets: Vec<TargetAttachInputs<'_, '_>>,
     batch_mode: AttachBatchMode,
 ) -> Result<BatchOutcome> {
     // The link locks keep other processes from creating or deleting these host links until the
@@ -117,7 +116,7 @@ fn ensure_planned_services(
 /// Reserves and creates the planned attachments, and releases the host links' `locks`.
 fn reserve_apply_and_commit_plans(
     ctx: &Context,
-    targets: Vec<OpenTargetWithRequests<'_, '_>>,
+    targets: Vec<TargetAttachInputs<'_, '_>>,
     plans: Vec<TargetAttachPlan>,
     locks: Vec<FileLock>,
 ) -> Result<BatchOutcome> {
@@ -128,9 +127,9 @@ fn reserve_apply_and_commit_plans(
         let reservations = plan
             .records
             .iter()
-            .map(|record| PendingRecordAndNewIps::new(record, torn_down))
+            .map(|record| AttachmentReservation::new(record, torn_down))
             .collect();
-        target_plans.push(TargetStepsAndReservations {
+        target_plans.push(TargetTransaction {
             open_target: target.open_target,
             steps: &plan.steps,
             reservations,
@@ -163,7 +162,7 @@ fn combine_records_and_warnings(
 /// first be probed: the probes are queued, so that the caller can send them and retry.
 fn check_macs_and_schedule_probes(
     ctx: &Context,
-    targets: &mut [OpenTargetWithRequests<'_, '_>],
+    targets: &mut [TargetAttachInputs<'_, '_>],
     plans: &[TargetAttachPlan],
 ) -> Result<()> {
     // Each request has produced one record, in the same order, so the two can be paired.
@@ -172,7 +171,7 @@ fn check_macs_and_schedule_probes(
     let planned: Vec<_> = requests.zip(records).collect();
     // The check needs a netlink socket in the host's namespace. Every target has one, so use the
     // first target's.
-    if let Some(OpenTargetWithRequests { open_target, .. }) = targets.first_mut() {
+    if let Some(TargetAttachInputs { open_target, .. }) = targets.first_mut() {
         ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host_netlink, &planned)?;
     }
     ctx.probes.fail_and_schedule_if_pending()
@@ -182,9 +181,9 @@ fn check_macs_and_schedule_probes(
 /// veth pair between targets needs no link lock, because the targets' locks cover it.
 fn lock_and_snapshot_host_links(
     ctx: &Context,
-    targets: &mut [OpenTargetWithRequests<'_, '_>],
+    targets: &mut [TargetAttachInputs<'_, '_>],
     batch_mode: AttachBatchMode,
-) -> Result<(Vec<FileLock>, HostLinksAndNetworks)> {
+) -> Result<(Vec<FileLock>, HostSnapshot)> {
     let link_names: BTreeSet<_> = targets
         .iter()
         .flat_map(|target| target.requests)
@@ -193,7 +192,7 @@ fn lock_and_snapshot_host_links(
         .collect();
     // Locking needs a netlink socket in the host's namespace. Every target has one, so use the
     // first target's.
-    let Some(OpenTargetWithRequests { open_target, requests, .. }) = targets.first_mut() else {
+    let Some(TargetAttachInputs { open_target, requests, .. }) = targets.first_mut() else {
         return Ok(Default::default());
     };
     let (mut link_locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &link_names)?;
@@ -221,5 +220,5 @@ fn lock_and_snapshot_host_links(
             links.insert(name.clone(), link);
         }
     }
-    Ok((link_locks, HostLinksAndNetworks::read(ctx, links)?))
+    Ok((link_locks, HostSnapshot::read(ctx, links)?))
 }

@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-pub use super::host_snapshot::{AttachPointAndMissingRules, HostLinksAndNetworks};
+pub use super::host_snapshot::{HostSnapshot, ResolvedAttachPoint};
 
 use super::addresses::{check_gateways_and_mtu, choose_and_validate_ips, outside_subnet_warnings};
 use super::compare::AttachRequestDiff;
@@ -28,11 +28,11 @@ use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::bridge::host_paths::host_vlans;
 use netpipe_host::bridge::mtu_limits;
 use netpipe_lookup::ResolvedTarget;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::network_manager;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{Step, default_routes};
-use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
+use netpipe_registry::inherited_settings::SettingsInheritanceRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec};
@@ -70,11 +70,10 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
         existing_records: &[AttachmentRecord],
-        attach_point_and_rules: AttachPointAndMissingRules,
-        host_snapshot: &HostLinksAndNetworks,
+        resolved_attach_point: ResolvedAttachPoint,
+        host_snapshot: &HostSnapshot,
     ) -> Result<Self> {
-        let AttachPointAndMissingRules { mut attach_point, rules, mtu_limits } =
-            attach_point_and_rules;
+        let ResolvedAttachPoint { mut attach_point, rules, mtu_limits } = resolved_attach_point;
         let owner =
             choose_free_container_ifname_as_id(ctx, open_target, request, existing_records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
@@ -135,7 +134,7 @@ impl AttachmentDraft {
         previous: &AttachmentRecord,
         others: &[AttachmentRecord],
         attach_point: AttachPoint,
-        host_snapshot: &HostLinksAndNetworks,
+        host_snapshot: &HostSnapshot,
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
 
@@ -227,7 +226,7 @@ impl AttachmentDraft {
         mut record: AttachmentRecord,
         records: &[AttachmentRecord],
         attach_point: AttachPoint,
-        host_snapshot: &HostLinksAndNetworks,
+        host_snapshot: &HostSnapshot,
     ) -> Result<Self> {
         let network = host_snapshot.network_by_name(record.network.as_ref())?;
         apply_required_port_security(ctx, network.as_ref(), host_snapshot, &mut record)?;
@@ -286,7 +285,7 @@ impl AttachmentDraft {
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
             // A bridge that does not exist yet is created together with the first veth pair.
-            AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
+            AttachPoint::Bridge(RequestedBridge::Missing(name)) => {
                 vec![(name.as_str(), "bridge"), network_manager::VETH_LINK_PATTERN]
             }
             AttachPoint::OnNic(nic) => {
@@ -330,8 +329,7 @@ impl AttachmentDraft {
                 "the MTU of `{}` is {} instead of {requested}, because a tunnel of `{}` carries no more",
                 self.record.owner.ifname, self.record.mtu, self.record.link
             ));
-        } else if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) =
-            &self.attach_point
+        } else if let AttachPoint::Bridge(RequestedBridge::Existing(bridge)) = &self.attach_point
             && is_requested
             && network_mtu != Some(self.record.mtu)
             && bridge.mtu != self.record.mtu
@@ -450,7 +448,7 @@ impl AttachmentDraft {
 fn apply_required_port_security(
     ctx: &Context,
     network: Option<&NetworkSpec>,
-    host_snapshot: &HostLinksAndNetworks,
+    host_snapshot: &HostSnapshot,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
     let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
@@ -467,11 +465,11 @@ fn apply_required_port_security(
 /// Copies the network's settings into the record, before its MTU is chosen from them.
 fn note_inherited_settings(
     request: &AttachRequest,
-    host_snapshot: &HostLinksAndNetworks,
+    host_snapshot: &HostSnapshot,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
     let network = host_snapshot.network_by_name(record.network.as_ref())?;
-    record.inherited = network.map(|spec| InheritedAndOwnSettings::new(request, &spec).into());
+    record.inherited = network.map(|spec| SettingsInheritanceRecord::new(request, &spec).into());
     Ok(())
 }
 

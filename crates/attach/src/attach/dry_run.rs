@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::compare::AttachRequestDiff;
 use super::decision::{AttachAction, ChangeMode, describe_list_and_service_changes};
-use super::draft::{AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks};
+use super::draft::{AttachmentDraft, HostSnapshot, ResolvedAttachPoint};
 use super::existing::{decide_unless_engine_manages, read_facts};
 use super::extend::plan_address_additions;
 use super::in_place::{InPlaceChange, plan_in_place_change};
@@ -38,7 +38,7 @@ pub struct AttachDryRun {
 
 /// The host as a dry run sees it.
 pub struct DryRunHost<'a> {
-    pub snapshot: HostLinksAndNetworks,
+    pub snapshot: HostSnapshot,
     /// Selects the allocated addresses that will be free by the time the steps run.
     pub will_be_freed: &'a dyn Fn(&AddressRecord) -> bool,
     pub describe_drift: &'a dyn Fn(&AttachmentRecord) -> Result<Vec<String>>,
@@ -47,10 +47,10 @@ pub struct DryRunHost<'a> {
 impl DryRunHost<'_> {
     /// Reads the host as it is, without looking for drift.
     pub fn read(ctx: &Context) -> Result<Self> {
-        HostLinksAndNetworks::read(ctx, HostLinksByName::new()).map(Self::from_snapshot)
+        HostSnapshot::read(ctx, HostLinksByName::new()).map(Self::from_snapshot)
     }
 
-    pub fn from_snapshot(snapshot: HostLinksAndNetworks) -> Self {
+    pub fn from_snapshot(snapshot: HostSnapshot) -> Self {
         Self { snapshot, will_be_freed: &|_| false, describe_drift: &|_| Ok(Vec::new()) }
     }
 }
@@ -140,7 +140,7 @@ pub fn dry_run_change(
 
 fn check_list_and_service_changes(
     ctx: &Context,
-    host_snapshot: &HostLinksAndNetworks,
+    host_snapshot: &HostSnapshot,
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
 ) -> Result<()> {
@@ -164,18 +164,18 @@ fn check_list_and_service_changes(
 fn plan_new_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    let attach_point_and_rules =
+    let resolved_attach_point =
         host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
     let draft = AttachmentDraft::new(
         ctx,
         open_target,
         request,
         records,
-        attach_point_and_rules,
+        resolved_attach_point,
         host_snapshot,
     )?;
     let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
@@ -218,7 +218,7 @@ fn plan_teardown_for_replacement(
 fn plan_replacement(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     request: &AttachRequest,
     replaced: &AttachmentRecord,
     target_records: &[AttachmentRecord],
@@ -270,7 +270,7 @@ fn simulate_teardown(
 fn draft_after_teardown(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     request: &AttachRequest,
     replaced: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -282,10 +282,10 @@ fn draft_after_teardown(
     let returned_nic = if is_same_nic { replaced.original_nic_state.as_ref() } else { None };
     // The host cannot see a NIC that is still in the container, so describe the NIC from the state
     // that was recorded when it was moved.
-    let attach_point_and_rules = match returned_nic {
+    let resolved_attach_point = match returned_nic {
         Some(nic) => {
             let attach_point = AttachPoint::Nic(replaced.kind, nic.to_link(&replaced.link));
-            AttachPointAndMissingRules::without_firewall_rules(attach_point)
+            ResolvedAttachPoint::without_firewall_rules(attach_point)
         }
         None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?,
     };
@@ -295,7 +295,7 @@ fn draft_after_teardown(
         open_target,
         request,
         others,
-        attach_point_and_rules,
+        resolved_attach_point,
         host_snapshot,
     )?;
     if let Some(nic) = returned_nic {

@@ -3,7 +3,7 @@
 
 use super::compare::diff_request_against_record;
 use super::decision::{AttachAction, AttachDecision, AttachmentFacts, ChangeMode, decide_change};
-use super::host_snapshot::HostLinksAndNetworks;
+use super::host_snapshot::HostSnapshot;
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use super::replace::replace_attachment;
 use super::{in_place, surplus_warnings, update};
@@ -36,8 +36,8 @@ pub(super) fn change_existing_attachment(
     replacement: &mut Option<AttachRequest>,
 ) -> Result<AttachOutcome> {
     let host_snapshot = match mode {
-        ChangeMode::Extend => HostLinksAndNetworks::default(),
-        _ => HostLinksAndNetworks::read(ctx, HostLinksByName::new())?,
+        ChangeMode::Extend => HostSnapshot::default(),
+        _ => HostSnapshot::read(ctx, HostLinksByName::new())?,
     };
     let facts = read_facts(ctx, &open_target, request, record, &host_snapshot, mode)?;
     let decision = decide_unless_engine_manages(ctx, request, record, &facts, mode)?;
@@ -59,7 +59,7 @@ pub(super) fn read_facts<'n>(
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    host_snapshot: &'n HostLinksAndNetworks,
+    host_snapshot: &'n HostSnapshot,
     mode: ChangeMode,
 ) -> Result<AttachmentFacts<'n>> {
     // An extension depends on none of the facts, and an engine may be waiting for it.

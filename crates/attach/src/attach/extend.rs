@@ -67,14 +67,14 @@ pub fn plan_address_additions(
     let mut steps =
         plan_static_address_steps(open_target, &attach_point, record, &pending, &added)?;
 
-    steps.extend(lease::dhcp_or_slaac_request_steps(
+    steps.extend(lease::dynamic_address_request_steps(
         &pending,
         &difference.missing_leases,
         &open_target.netns_state,
     ));
 
     // Save the routes and sysctl values that the steps replace, so that a detach can restore them.
-    pending.saved = displaced_config::merge_saved_routes_and_sysctls(
+    pending.saved = displaced_config::merge_saved_netns_settings(
         &record.saved,
         displaced_config::collect_from_steps(&pending, &steps),
     );

@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::links;
 use netpipe_host::address::neighbour_probe::is_host_in_vlan;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NicSubinterfaceMode, PortVlanMode, escape_and_truncate};
 use netpipe_sys::link::Link;
@@ -83,9 +83,7 @@ fn list_bridge_addresses(
     vlan: Option<&PortVlanMode>,
 ) -> Result<Vec<IpAddr>> {
     let link = match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
-            if is_host_in_vlan(vlan, link) =>
-        {
+        AttachPoint::Bridge(RequestedBridge::Existing(link)) if is_host_in_vlan(vlan, link) => {
             Some(link)
         }
         AttachPoint::Ovs(bridge) if vlan.is_none() => bridge.link.as_ref(),

@@ -12,7 +12,7 @@
 use super::create::{BatchOutcome, create_attachments};
 use super::open::open_target_for_requests;
 use super::outcome::AttachOutcome;
-use super::target_plan::{AttachBatchMode, OpenTargetWithRequests};
+use super::target_plan::{AttachBatchMode, TargetAttachInputs};
 use crate::change::recover;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -111,7 +111,7 @@ fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<
 
     let mut targets = Vec::new();
     for (index, open_target) in open_targets.iter_mut().enumerate() {
-        targets.push(OpenTargetWithRequests {
+        targets.push(TargetAttachInputs {
             open_target,
             requests: &jobs[index].requests,
             records: &records_per_job[index],

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::locks::HostLinksByName;
 use netpipe_host::bridge::{mtu_limits, vlan_filtering};
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_plan::mtu::MtuLimits;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{AttachRequest, LinkSpec, NetworkName, NetworkSpec};
@@ -20,16 +20,16 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
 #[derive(Default)]
-pub struct HostLinksAndNetworks {
+pub struct HostSnapshot {
     pub networks: Rc<NamedNetworkSpecs>,
     /// The networks whose records cannot be decoded, for example because a newer netpipe wrote
     /// them.
     unreadable: Vec<NetworkName>,
     links: HostLinksByName,
-    attach_points: Vec<(AttachPointKey, AttachPointAndMissingRules)>,
+    attach_points: Vec<(AttachPointKey, ResolvedAttachPoint)>,
 }
 
-impl HostLinksAndNetworks {
+impl HostSnapshot {
     pub fn from_networks(networks: Rc<NamedNetworkSpecs>) -> Self {
         Self { networks, ..Self::default() }
     }
@@ -54,9 +54,9 @@ impl HostLinksAndNetworks {
     pub fn insert_planned_link(
         &mut self,
         request: &AttachRequest,
-        point_and_rules: AttachPointAndMissingRules,
+        resolved_point: ResolvedAttachPoint,
     ) {
-        self.attach_points.push((AttachPointKey::new(request), point_and_rules));
+        self.attach_points.push((AttachPointKey::new(request), resolved_point));
     }
 
     /// On a cache miss, also warns if a firewall blocks the bridge.
@@ -65,22 +65,21 @@ impl HostLinksAndNetworks {
         ctx: &Context,
         host: &mut NetlinkSocket,
         request: &AttachRequest,
-    ) -> Result<AttachPointAndMissingRules> {
+    ) -> Result<ResolvedAttachPoint> {
         let cache_key = AttachPointKey::new(request);
         let cached = self.attach_points.iter().find(|(key, _)| *key == cache_key);
-        if let Some((_, point_and_rules)) = cached {
-            return Ok(point_and_rules.clone());
+        if let Some((_, resolved_point)) = cached {
+            return Ok(resolved_point.clone());
         }
 
         let earlier_lookup = self.links.get(&request.link.name).cloned();
-        let point_and_rules =
-            AttachPointAndMissingRules::resolve(ctx, host, request, earlier_lookup)?;
-        self.warn_if_firewall_blocks(ctx, request, &point_and_rules);
+        let resolved_point = ResolvedAttachPoint::resolve(ctx, host, request, earlier_lookup)?;
+        self.warn_if_firewall_blocks(ctx, request, &resolved_point);
         // An attach point on a NIC includes the request's VLAN links, and the key has no VLAN IDs.
-        if !point_and_rules.is_on_nic() {
-            self.attach_points.push((cache_key, point_and_rules.clone()));
+        if !resolved_point.is_on_nic() {
+            self.attach_points.push((cache_key, resolved_point.clone()));
         }
-        Ok(point_and_rules)
+        Ok(resolved_point)
     }
 
     /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
@@ -89,13 +88,13 @@ impl HostLinksAndNetworks {
         &self,
         ctx: &Context,
         request: &AttachRequest,
-        point_and_rules: &AttachPointAndMissingRules,
+        resolved_point: &ResolvedAttachPoint,
     ) {
-        let AttachPoint::Bridge(bridge) = &point_and_rules.attach_point else {
+        let AttachPoint::Bridge(bridge) = &resolved_point.attach_point else {
             return;
         };
 
-        if request.no_firewall || !is_blocking_likely(request, bridge, &point_and_rules.rules) {
+        if request.no_firewall || !is_blocking_likely(request, bridge, &resolved_point.rules) {
             return;
         }
 
@@ -145,10 +144,10 @@ fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkS
 /// after an iptables reload, for example.
 fn is_blocking_likely(
     request: &AttachRequest,
-    bridge: &ExistingOrMissingBridge,
+    bridge: &RequestedBridge,
     missing_rules: &[BridgeAcceptRule],
 ) -> bool {
-    let has_carrier = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
+    let has_carrier = matches!(bridge, RequestedBridge::Existing(link) if link.carrier);
     !has_carrier
         || !missing_rules.is_empty()
         || request.wants_ipv4_lease()
@@ -156,13 +155,13 @@ fn is_blocking_likely(
 }
 
 #[derive(Debug, Clone)]
-pub struct AttachPointAndMissingRules {
+pub struct ResolvedAttachPoint {
     pub attach_point: AttachPoint,
     pub rules: Vec<BridgeAcceptRule>,
     pub mtu_limits: MtuLimits,
 }
 
-impl AttachPointAndMissingRules {
+impl ResolvedAttachPoint {
     /// `earlier_lookup` is `None` if the link has not been looked up by name, and `Some(None)` if
     /// the lookup found nothing. Its result stays valid while the link is locked.
     fn resolve(

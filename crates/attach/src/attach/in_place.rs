@@ -4,7 +4,7 @@
 use std::slice::from_ref;
 
 use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
-use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
+use super::draft::{AttachmentDraft, HostSnapshot, PlannedAttachment};
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use crate::change::{repair, update, update_steps};
 use crate::inspect::self_managed::is_target_self_managed;
@@ -41,7 +41,7 @@ pub(super) fn try_change_in_place(
 ) -> Result<Option<AttachOutcome>> {
     // A link that is about to go is not repaired. An error of the draft comes again below, where
     // it may be retried.
-    let mut host_snapshot = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
+    let mut host_snapshot = HostSnapshot::read(ctx, HostLinksByName::new())?;
     if let Ok(None) = draft_in_place_change(ctx, open_target, &mut host_snapshot, input) {
         return Ok(None);
     }
@@ -67,7 +67,7 @@ pub(super) fn try_change_in_place(
 fn apply_to_existing_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     input: InPlaceChange<'_>,
     change_kind: AttachChangeKind,
 ) -> Result<Option<AttachOutcome>> {
@@ -85,7 +85,7 @@ fn apply_to_existing_link(
 fn attempt_change(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     input: InPlaceChange<'_>,
     change_kind: AttachChangeKind,
 ) -> Result<ReservationOutcome<Option<AttachOutcome>>> {
@@ -125,7 +125,7 @@ fn build_in_place_outcome(
 pub(super) fn plan_in_place_change(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     input: InPlaceChange<'_>,
 ) -> Result<Option<PlannedAttachment>> {
     let Some(draft) = draft_in_place_change(ctx, open_target, host_snapshot, input)? else {
@@ -147,7 +147,7 @@ impl InPlaceChange<'_> {
 fn draft_in_place_change(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
-    host_snapshot: &mut HostLinksAndNetworks,
+    host_snapshot: &mut HostSnapshot,
     input: InPlaceChange<'_>,
 ) -> Result<Option<AttachmentDraft>> {
     let InPlaceChange { request, before, .. } = input;

@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::attach_point::AttachPoint;
-use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
+use netpipe_registry::nic_link::NicSubinterfaceRecord;
 use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{AttachRequest, BridgeOrPortFlag, IfName, LinkKind};
 
@@ -18,8 +18,8 @@ use netpipe_spec::{AttachRequest, BridgeOrPortFlag, IfName, LinkKind};
 pub(super) fn validate_link_options(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-) -> Result<Option<MacvlanOrIpvlanRecord>> {
-    let subinterface = nic::build_macvlan_or_ipvlan_record(request, attach_point)?;
+) -> Result<Option<NicSubinterfaceRecord>> {
+    let subinterface = nic::build_nic_subinterface_record(request, attach_point)?;
     check_options_fit_link_kind(request, attach_point.kind())?;
     Ok(subinterface)
 }

@@ -63,7 +63,7 @@ use netpipe_host::address::neighbour_probe;
 use netpipe_host::firewall_check;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::AttachRequest;
-use open::{TargetAndPeer, open_target_for_change};
+use open::{AttachTargetPair, open_target_for_change};
 use previous_container_links::InheritedLinks;
 use select::select_attachment;
 
@@ -176,7 +176,7 @@ impl<'a> AttachOperation<'a> {
 
     fn create_or_change(
         &mut self,
-        targets: TargetAndPeer<'_>,
+        targets: AttachTargetPair<'_>,
         request: &AttachRequest,
         records: &[AttachmentRecord],
     ) -> Result<AttachOutcome> {

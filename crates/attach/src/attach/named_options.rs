@@ -13,8 +13,8 @@ use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::guard::GuardSetter;
 use netpipe_spec::{
-    AddressSpec, AttachLinkOptions, AttachRequest, AttachmentDiff, LiteralOrHashedMac, Mtu,
-    NetworkSpec, RouteSpec,
+    AddressSpec, AttachLinkOptions, AttachRequest, AttachmentDiff, MacArg, Mtu, NetworkSpec,
+    RouteSpec,
 };
 
 /// Returns the options that the attachment is to have, and how it differs in those that the request
@@ -123,8 +123,8 @@ fn keep_interface_options(
     let is_default_mtu = facts.default_mtu.is_none_or(|mtu| mtu == record.mtu);
     let own_mtu = Mtu(record.asked_mtu.unwrap_or(record.mtu));
     let own_mtu = record.own_mtu.unwrap_or(!is_default_mtu).then_some(own_mtu);
-    let mac = omitted_options::find_custom_mac(record).map(LiteralOrHashedMac);
-    let peer_mac = omitted_options::find_custom_peer_mac(record).map(LiteralOrHashedMac);
+    let mac = omitted_options::find_custom_mac(record).map(MacArg);
+    let peer_mac = omitted_options::find_custom_peer_mac(record).map(MacArg);
     let host_ifname = omitted_options::find_custom_host_ifname(record);
 
     keep_value(&mut options.mtu, own_mtu.as_ref());

@@ -11,7 +11,7 @@ use super::addresses::find_previous_auto_ip;
 use super::compare::{diff_request_against_record, keeps_link};
 use super::facts::AttachmentFacts;
 use crate::link::names;
-use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
+use netpipe_registry::inherited_settings::SettingsInheritanceRecord;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
@@ -155,7 +155,7 @@ fn add_merely_inherited_conflicts(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
 ) {
     let inherits_port_security = record.has_port_security()
         && inherited.settings.port_security

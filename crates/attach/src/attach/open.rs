@@ -22,12 +22,12 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 
 /// A target, and the target at the other end of a requested veth pair.
-pub(super) type TargetAndPeer<'a> = (&'a ResolvedTarget, Option<ResolvedTarget>);
+pub(super) type AttachTargetPair<'a> = (&'a ResolvedTarget, Option<ResolvedTarget>);
 
 /// Opens the target for a request that changes `record`, or else creates an attachment.
 pub(super) fn open_target_for_change<'a>(
     ctx: &Context,
-    (resolved_target, peer): TargetAndPeer<'a>,
+    (resolved_target, peer): AttachTargetPair<'a>,
     request: &AttachRequest,
     record: Option<&AttachmentRecord>,
     records: &[AttachmentRecord],

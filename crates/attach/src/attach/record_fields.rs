@@ -12,9 +12,9 @@ use netpipe_host::bridge::{mtu_limits, vlan_filtering};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::mtu::{DEFAULT_MTU, MtuLimits, fit_new_link};
-use netpipe_registry::lease::{DhcpConfigAndLeases, LeaseKind};
+use netpipe_registry::lease::{AttachmentDhcpRecord, LeaseKind};
 use netpipe_registry::link_ends::{OriginalNicState, VethPeerRecord};
-use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
+use netpipe_registry::nic_link::NicSubinterfaceRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
@@ -191,7 +191,7 @@ pub(super) fn build_initial_attachment_record(
     owner: AttachmentId,
     netns_cookie: u64,
     attach_point: &AttachPoint,
-    subinterface: Option<MacvlanOrIpvlanRecord>,
+    subinterface: Option<NicSubinterfaceRecord>,
     peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
@@ -243,7 +243,7 @@ pub(super) fn choose_address_space(
 fn build_initial_lease_state(
     request: &AttachRequest,
     kind: LinkKind,
-) -> Result<DhcpConfigAndLeases> {
+) -> Result<AttachmentDhcpRecord> {
     let lease_kinds: Vec<LeaseKind> =
         request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
 
@@ -258,14 +258,14 @@ fn build_initial_lease_state(
             );
             Err(Error::usage(message).with_hint("give it a fixed address, or --mode l2"))
         }
-        _ => Ok(DhcpConfigAndLeases {
+        _ => Ok(AttachmentDhcpRecord {
             options: request.dhcp_options(),
             no_probe: request.no_probe,
             // At container start there is no foreground process, so a background renewer must renew
             // the leases.
             keep_renewed: request.at_start.is_some() && !lease_kinds.is_empty(),
             requested_kinds: lease_kinds,
-            ..DhcpConfigAndLeases::default()
+            ..AttachmentDhcpRecord::default()
         }),
     }
 }

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::addresses::{find_request_probe_segment, pool_spec_for_request};
-use super::host_snapshot::HostLinksAndNetworks;
+use super::host_snapshot::HostSnapshot;
 use super::record_fields::choose_address_space;
 use crate::link::nic;
 use netpipe_base::Result;
@@ -68,8 +68,9 @@ fn expect_addresses(ctx: &Context, requests: &[&AttachRequest]) -> Result<()> {
         if requests.iter().any(|request| request.wants_auto_address()) {
             let networks = match &networks {
                 Some(networks) => networks,
-                None => &*networks
-                    .insert(HostLinksAndNetworks::read(ctx, HostLinksByName::new())?.networks),
+                None => {
+                    &*networks.insert(HostSnapshot::read(ctx, HostLinksByName::new())?.networks)
+                }
             };
             let host_ips = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, netlink)?;
             let used_ips = [host_ips, &static_ips].concat();

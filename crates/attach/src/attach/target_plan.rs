@@ -7,7 +7,7 @@ use super::compare::{
     diff_request_against_record, find_matching_attachment, subnet_overlaps_attachment,
 };
 use super::draft::{AttachmentDraft, PlannedAttachment};
-use super::host_snapshot::HostLinksAndNetworks;
+use super::host_snapshot::HostSnapshot;
 use crate::dhcp::lease_fallback;
 use crate::link::steps;
 use crate::multihomed;
@@ -16,7 +16,7 @@ use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::{NetnsSide, Step, VlanStep};
-use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
+use netpipe_registry::record::{AttachmentRecord, SavedNetnsSettings};
 use netpipe_spec::{AttachRequest, Target, escape_and_truncate};
 use netpipe_sys::link::Link;
 
@@ -27,7 +27,7 @@ pub struct ReplacedRecord<'a> {
     pub torn_down: &'a AttachmentRecord,
 }
 
-pub struct OpenTargetWithRequests<'n, 'p> {
+pub struct TargetAttachInputs<'n, 'p> {
     pub open_target: &'n mut OpenTarget<'p>,
     pub requests: &'n [&'n AttachRequest],
     /// The existing records of the target.
@@ -55,11 +55,11 @@ pub(super) struct TargetAttachPlan {
     pub steps: Vec<Step>,
 }
 
-impl OpenTargetWithRequests<'_, '_> {
+impl TargetAttachInputs<'_, '_> {
     pub(super) fn plan_attachments(
         &mut self,
         ctx: &Context,
-        host_snapshot: &mut HostLinksAndNetworks,
+        host_snapshot: &mut HostSnapshot,
         batch_mode: AttachBatchMode,
     ) -> Result<TargetAttachPlan> {
         let mut plan = TargetAttachPlan::default();
@@ -103,18 +103,18 @@ impl OpenTargetWithRequests<'_, '_> {
     fn draft_attachment(
         &mut self,
         ctx: &Context,
-        host_snapshot: &mut HostLinksAndNetworks,
+        host_snapshot: &mut HostSnapshot,
         request: &AttachRequest,
         known_records: &[AttachmentRecord],
         batch_mode: AttachBatchMode,
     ) -> Result<AttachmentDraft> {
-        let attach_point_and_rules =
+        let resolved_attach_point =
             host_snapshot.resolve_link_cached(ctx, &mut self.open_target.host_netlink, request)?;
         // Two kinds of request must run alone. Whether two links can share a NIC is known only once
         // the first link exists. And a request that matches an existing attachment changes it,
         // instead of creating one.
         if batch_mode == AttachBatchMode::Batched
-            && (attach_point_and_rules.is_on_nic()
+            && (resolved_attach_point.is_on_nic()
                 || find_matching_attachment(request, known_records).is_some())
         {
             return Err(not_batchable_error());
@@ -125,7 +125,7 @@ impl OpenTargetWithRequests<'_, '_> {
             self.open_target,
             request,
             known_records,
-            attach_point_and_rules,
+            resolved_attach_point,
             host_snapshot,
         )?;
         let previous = self.replaced.map(|replaced| replaced.original);
@@ -162,7 +162,7 @@ impl OpenTargetWithRequests<'_, '_> {
         // because the engine configures the target's side.
         if ctx.origin.leaves_link_on_host() {
             planned.steps.retain(is_host_side_step);
-            planned.record.saved = SavedRoutesAndSysctls::default();
+            planned.record.saved = SavedNetnsSettings::default();
         }
         Ok(planned)
     }

@@ -16,7 +16,7 @@ use super::record_fields::build_initial_attachment_record;
 use super::request::build_for_resolved_link;
 use crate::link::names;
 use netpipe_base::Result;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::nic::ParentNic;
 use netpipe_plan::mtu::{MtuLimits, fit_new_link};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -48,7 +48,7 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
     let mac = Some(Mac::from_seed(b"NIC"));
     let nic = Link { name, mac, mtu: 9000, ..Link::default() };
     let attach_point = match request.link.kind {
-        None => AttachPoint::Bridge(ExistingOrMissingBridge::Missing(request.link.name.clone())),
+        None => AttachPoint::Bridge(RequestedBridge::Missing(request.link.name.clone())),
         Some(LinkKind::Dummy) => AttachPoint::Nothing,
         Some(LinkKind::Veth) => AttachPoint::Veth,
         Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),

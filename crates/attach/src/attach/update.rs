@@ -8,7 +8,7 @@ use super::locked_target::add_was_repaired_hint;
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use crate::access;
 use crate::change::repair;
-use crate::change::transaction::{self, PendingRecordAndNewIps};
+use crate::change::transaction::{self, AttachmentReservation};
 use crate::services::{backend, service_labels};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
@@ -227,7 +227,7 @@ fn attempt_extension(
 ) -> Result<ReservationOutcome<AttachOutcome>> {
     let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
     ctx.probes.fail_and_schedule_if_pending()?;
-    let reservation = PendingRecordAndNewIps {
+    let reservation = AttachmentReservation {
         pending: &extension.pending,
         previous: Some(record),
         new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),

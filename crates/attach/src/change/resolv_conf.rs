@@ -21,7 +21,7 @@ use netpipe_host::dns::server::{
     find_usable_netpipe_nameserver, is_disabled_by_label, needs_netpipe_dns,
 };
 use netpipe_host::dns::{bypass_guard, server};
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
@@ -187,10 +187,10 @@ pub fn record_container_dns_servers(
     servers: &[IpAddr],
     process: Option<u32>,
 ) {
-    let dns = Box::new(ContainerDnsNamesAndServers {
+    let dns = Box::new(ContainerDnsSettings {
         servers: servers.into(),
         process,
-        ..ContainerDnsNamesAndServers::default()
+        ..ContainerDnsSettings::default()
     });
 
     let target = &record.owner.target;

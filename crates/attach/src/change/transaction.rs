@@ -48,7 +48,7 @@ impl<T> PerTargetResults<T> {
     }
 }
 
-pub struct PendingRecordAndNewIps<'a> {
+pub struct AttachmentReservation<'a> {
     pub pending: &'a AttachmentRecord,
     /// The record that is currently stored, which is restored on failure. `None` for a new
     /// attachment.
@@ -57,7 +57,7 @@ pub struct PendingRecordAndNewIps<'a> {
     pub new_ips: Vec<IpAddr>,
 }
 
-impl<'a> PendingRecordAndNewIps<'a> {
+impl<'a> AttachmentReservation<'a> {
     pub fn new(pending: &'a AttachmentRecord, previous: Option<&'a AttachmentRecord>) -> Self {
         let network = pending.network.as_ref();
         let is_reserved =
@@ -68,10 +68,10 @@ impl<'a> PendingRecordAndNewIps<'a> {
 }
 
 /// The steps and reservations of one target, which succeed or fail together.
-pub struct TargetStepsAndReservations<'a, 'p> {
+pub struct TargetTransaction<'a, 'p> {
     pub open_target: &'a mut OpenTarget<'p>,
     pub steps: &'a [Step],
-    pub reservations: Vec<PendingRecordAndNewIps<'a>>,
+    pub reservations: Vec<AttachmentReservation<'a>>,
 }
 
 /// Reserves the records of all targets in one store transaction, runs each target's steps, and
@@ -89,7 +89,7 @@ pub struct TargetStepsAndReservations<'a, 'p> {
 /// single attachment is not an error, and also changes nothing.
 pub fn reserve_apply_and_commit(
     ctx: &Context,
-    targets: Vec<TargetStepsAndReservations<'_, '_>>,
+    targets: Vec<TargetTransaction<'_, '_>>,
     bridge_locks: Vec<FileLock>,
 ) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     ctx.interrupt.fail_if_interrupted()?;
@@ -108,7 +108,7 @@ pub fn reserve_apply_and_commit(
 
 fn reserve_and_run_steps(
     ctx: &Context,
-    targets: Vec<TargetStepsAndReservations<'_, '_>>,
+    targets: Vec<TargetTransaction<'_, '_>>,
     mut bridge_locks: Vec<FileLock>,
 ) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     if let ReservationOutcome::AddressInUse(conflict) =
@@ -145,11 +145,10 @@ pub fn reserve_apply_and_commit_one(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     steps: &[Step],
-    reservation: PendingRecordAndNewIps<'_>,
+    reservation: AttachmentReservation<'_>,
     bridge_lock: Option<FileLock>,
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
-    let target_plan =
-        TargetStepsAndReservations { open_target, steps, reservations: vec![reservation] };
+    let target_plan = TargetTransaction { open_target, steps, reservations: vec![reservation] };
     extract_only_attachment_result(reserve_apply_and_commit(
         ctx,
         vec![target_plan],
@@ -180,7 +179,7 @@ pub fn extract_only_attachment_result<T>(
 /// single attachment is in use. In a batch, any conflict is an error.
 fn reserve_pending_records_and_ips(
     ctx: &Context,
-    targets: &[TargetStepsAndReservations<'_, '_>],
+    targets: &[TargetTransaction<'_, '_>],
 ) -> Result<ReservationOutcome<()>> {
     let registry = ctx.registry()?;
     let reservations: Vec<_> =
@@ -281,7 +280,7 @@ struct FinishedRecord {
 /// The steps that have run in one target and can still be rolled back.
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
-    reservations: Vec<PendingRecordAndNewIps<'a>>,
+    reservations: Vec<AttachmentReservation<'a>>,
     /// The records whose steps have run, in the order of `reservations`. Empty until then.
     finished: Vec<FinishedRecord>,
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
@@ -308,7 +307,7 @@ impl<'a> OpenTransaction<'a> {
     /// Runs one target's steps up to the commit. Rolls the target back on failure.
     fn begin_and_run_steps(
         ctx: &'a Context,
-        target_plan: TargetStepsAndReservations<'a, '_>,
+        target_plan: TargetTransaction<'a, '_>,
         bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
         let OpenTarget { resolved_target, netns_state, target_netlink, host_netlink, peer, .. } =
@@ -585,7 +584,7 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
 /// deletes the record of a new attachment.
 fn undo_record_and_ip_reservation(
     ctx: &Context,
-    reservation: &PendingRecordAndNewIps<'_>,
+    reservation: &AttachmentReservation<'_>,
 ) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use super::resolv_conf;
-use super::transaction::{self, PendingRecordAndNewIps};
+use super::transaction::{self, AttachmentReservation};
 use super::update_steps::{self, LinkUpdatePlan};
 use crate::link::{displaced_config, nic};
 use crate::{fabric_port, inspect, publish};
@@ -119,7 +119,7 @@ fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
     });
     // Save a sysctl only if the new record requires a value for it.
     displaced.sysctls.retain(|sysctl| record.required_sysctl_value(&sysctl.key).is_some());
-    record.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
+    record.saved = displaced_config::merge_saved_netns_settings(&record.saved, displaced);
 }
 
 /// Writes `pending` with its new addresses, and applies it. Changes back to `before` on failure.
@@ -132,7 +132,7 @@ fn reserve_and_apply_update(
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
     // Write the record and reserve its new addresses in one go. The published ports stay locked
     // until that is done.
-    let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).new_ips;
+    let new_ips = AttachmentReservation::new(pending, Some(before)).new_ips;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
     if let ReservationOutcome::AddressInUse(conflict) =
         ctx.registry()?.reserve_attachment(pending, Some(before), &new_ips)?

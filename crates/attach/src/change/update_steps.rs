@@ -20,7 +20,7 @@ use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::update::{self, RouterPortUpdateSteps};
 use netpipe_plan::{
-    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, iproute_edits,
+    InterfaceRoute, NetnsSide, PolicyRoutingStep, Step, addressing, default_routes, iproute_edits,
     port_security, shaping, teardown,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -312,14 +312,14 @@ fn update_saved_config_of_sibling(
 /// Returns the routes to restore in place of a `removed` default route: the link's new default route
 /// with the same metric, and the routes that the link itself had saved for that destination.
 fn list_successors_of_default_route(
-    removed: &RouteWithIfName,
+    removed: &InterfaceRoute,
     new_defaults: &[Route],
     released: &AttachmentRecord,
-) -> Vec<RouteWithIfName> {
+) -> Vec<InterfaceRoute> {
     let mut successors = Vec::new();
     for route in new_defaults {
         if route.metric == removed.route.metric {
-            successors.push(RouteWithIfName { dev: removed.dev.clone(), route: route.clone() });
+            successors.push(InterfaceRoute { dev: removed.dev.clone(), route: route.clone() });
         }
     }
     successors.extend(released.saved.routes.iter().cloned());

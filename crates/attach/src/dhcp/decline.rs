@@ -15,7 +15,7 @@ use netpipe_registry::AddressConflict;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Mac;
-use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult, RETRY_DELAY};
+use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse, RETRY_DELAY};
 
 /// A leased address that must be declined, and the error to report if no other address arrives.
 pub struct DeclineReason {
@@ -81,8 +81,8 @@ fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
 
 fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
     executor.acquired_leases().into_iter().find_map(|dhcp_lease| match dhcp_lease {
-        DhcpOrSlaacResult::V4(dhcp_lease) => Some(dhcp_lease),
-        DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Slaac(_) => None,
+        DynamicAddressResponse::V4(dhcp_lease) => Some(dhcp_lease),
+        DynamicAddressResponse::V6(_) | DynamicAddressResponse::Slaac(_) => None,
     })
 }
 
@@ -106,7 +106,7 @@ pub fn decline_and_request_another(
     };
 
     tracing::debug!(why = %error, "requesting another address");
-    let request = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
+    let request = lease::build_dynamic_address_request(record, LeaseKind::Dhcp, None);
     // Pause before each retry after the first, so that a server which repeats its offer is not
     // flooded.
     let pause = if attempt == 0 { Duration::ZERO } else { RETRY_DELAY };

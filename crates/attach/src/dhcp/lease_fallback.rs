@@ -7,7 +7,7 @@
 use netpipe_base::unix_now_secs;
 use netpipe_context::{Context, agent};
 use netpipe_exec::Executor;
-use netpipe_exec::dhcp::KeptLeaseOrNoReplyError;
+use netpipe_exec::dhcp::UnansweredDhcpOutcome;
 use netpipe_plan::{DhcpStep, Step};
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
@@ -36,8 +36,8 @@ pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> 
     let mut reused = Vec::new();
     for outcome in executor.take_unanswered_requests() {
         match outcome {
-            KeptLeaseOrNoReplyError::Kept(lease) => reused.push(*lease),
-            KeptLeaseOrNoReplyError::NoAddress(error) => ctx.warn(format!(
+            UnansweredDhcpOutcome::Kept(lease) => reused.push(*lease),
+            UnansweredDhcpOutcome::NoAddress(error) => ctx.warn(format!(
                 "the container starts without that address, and the agent keeps requesting a \
                  lease: {error}"
             )),

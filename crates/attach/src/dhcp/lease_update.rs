@@ -14,13 +14,13 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::{Step, lease as plan, lease_dependent_routes, update};
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_sys::dhcp::DhcpOrSlaacResult;
+use netpipe_sys::dhcp::DynamicAddressResponse;
 
 fn responses_to_validated_leases(
     ctx: &Context,
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
-    responses: &[DhcpOrSlaacResult],
+    responses: &[DynamicAddressResponse],
 ) -> Result<Vec<AddressLease>> {
     let validator = LeaseValidator {
         record,
@@ -77,7 +77,7 @@ impl LeaseUpdate {
         let mut old_on_link = old_leases.clone();
         old_on_link.retain(|lease| plan::is_leased_address_on_link(record, lease, netns_state));
         let old_and_new =
-            plan::OldAndNewLeases { record, old: &old_on_link, new: &new_leases, netns_state };
+            plan::LeaseTransition { record, old: &old_on_link, new: &new_leases, netns_state };
         let target_steps = if is_lifetime_only {
             old_and_new.extend_lifetime_steps(unix_now_secs())
         } else {
@@ -191,7 +191,7 @@ pub(super) fn plan_update_from_responses(
     executor: &mut Executor<'_>,
     netns_state: &NetnsSnapshot,
     record: &AttachmentRecord,
-    responses: &[DhcpOrSlaacResult],
+    responses: &[DynamicAddressResponse],
     reused_leases: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = responses.iter().map(response_to_lease_kind).collect();
@@ -219,14 +219,14 @@ pub(super) fn plan_update_from_responses(
     // Save the routes and sysctls that the new leases override, so that a detach restores them.
     let displaced = displaced_config::collect_from_steps(record, &lease_update.steps);
     lease_update.after.saved =
-        displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
+        displaced_config::merge_saved_netns_settings(&record.saved, displaced);
     Ok((lease_update, host_route_steps))
 }
 
-pub(super) fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
+pub(super) fn response_to_lease_kind(response: &DynamicAddressResponse) -> LeaseKind {
     match response {
-        DhcpOrSlaacResult::V4(_) => LeaseKind::Dhcp,
-        DhcpOrSlaacResult::V6(_) => LeaseKind::Dhcp6,
-        DhcpOrSlaacResult::Slaac(_) => LeaseKind::Slaac,
+        DynamicAddressResponse::V4(_) => LeaseKind::Dhcp,
+        DynamicAddressResponse::V6(_) => LeaseKind::Dhcp6,
+        DynamicAddressResponse::Slaac(_) => LeaseKind::Slaac,
     }
 }

@@ -34,7 +34,7 @@ use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::{Registry, ReservationOutcome};
 use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
-use netpipe_sys::dhcp::DhcpOrSlaacResult;
+use netpipe_sys::dhcp::DynamicAddressResponse;
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.
 pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
@@ -42,7 +42,7 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
     with_error_context(&error_prefix, || {
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-        let request_steps = plan::dhcp_or_slaac_request_steps(
+        let request_steps = plan::dynamic_address_request_steps(
             &record,
             &record.leasing.requested_kinds,
             &open_target.netns_state,
@@ -129,7 +129,7 @@ pub fn obtain_and_apply_leases(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     request_steps: &[Step],
-    response: Option<DhcpOrSlaacResult>,
+    response: Option<DynamicAddressResponse>,
 ) -> Result<AttachmentRecord> {
     // A self-managed container may have changed its own routes, which the plan must then respect.
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;

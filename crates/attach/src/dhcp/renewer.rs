@@ -31,7 +31,7 @@ use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
 use netpipe_sys::dhcp::renewal::{DhcpClientEvent, DhcpRenewalClient};
-use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
+use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::{link, slaac};
 
@@ -181,7 +181,7 @@ impl LeaseRenewer {
             DhcpClientEvent::Woken => self.poll_exit_reason(ctx),
             DhcpClientEvent::Leased4(lease) => self.apply_dhcp4_lease(ctx, lease, log),
             DhcpClientEvent::Leased6(lease) => {
-                self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log)
+                self.apply_lease(ctx, &DynamicAddressResponse::V6(lease), log)
             }
             DhcpClientEvent::Lost4 => self.handle_lost_lease(ctx, LeaseKind::Dhcp, log),
             DhcpClientEvent::Lost6 => self.handle_lost_lease(ctx, LeaseKind::Dhcp6, log),
@@ -263,7 +263,7 @@ impl LeaseRenewer {
         log: &dyn Fn(&str),
     ) -> Result<NextStep> {
         let offered_address = lease.address;
-        let next_step = match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
+        let next_step = match self.apply_lease(ctx, &DynamicAddressResponse::V4(lease), log) {
             // After an address conflict, start DHCP over: the address may be free by the time the
             // server offers it again.
             Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -293,7 +293,7 @@ impl LeaseRenewer {
     fn apply_lease(
         &mut self,
         ctx: &Context,
-        response: &DhcpOrSlaacResult,
+        response: &DynamicAddressResponse,
         log: &dyn Fn(&str),
     ) -> Result<NextStep> {
         retry_while_store_unreachable(ctx, log, |ctx| {

@@ -18,7 +18,7 @@ use netpipe_spec::{
     DhcpHostname, IPV6_MIN_MTU, RouteSpec, check_assignable_address, check_gateway_in_subnet,
     escape_and_truncate,
 };
-use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
+use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 use netpipe_sys::slaac::SlaacAddress;
 
@@ -44,17 +44,17 @@ pub struct LeaseValidator<'a> {
 /// were ignored. Fails if a leased address or its subnet conflicts with another link of the target.
 pub fn response_to_valid_leases(
     validator: &LeaseValidator<'_>,
-    response: &DhcpOrSlaacResult,
+    response: &DynamicAddressResponse,
 ) -> Result<(Vec<AddressLease>, Vec<String>)> {
     let mut warnings = Vec::new();
     let leases = match response {
-        DhcpOrSlaacResult::V4(response) => {
+        DynamicAddressResponse::V4(response) => {
             vec![validator.lease_from_dhcp4(response, &mut warnings)?]
         }
-        DhcpOrSlaacResult::V6(response) => {
+        DynamicAddressResponse::V6(response) => {
             vec![validator.lease_from_dhcp6(response, &mut warnings)?]
         }
-        DhcpOrSlaacResult::Slaac(addresses) => {
+        DynamicAddressResponse::Slaac(addresses) => {
             addresses.iter().map(|address| validator.lease_from_slaac(address)).collect()
         }
     };

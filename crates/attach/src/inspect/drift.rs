@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::link::ovs_side::OvsDrift;
 use netpipe_host::ownership::AwaitedLink;
-use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
+use netpipe_plan::step::nic_subinterface_step::SubinterfaceModeSettings;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, escape_and_truncate};
@@ -61,7 +61,7 @@ pub enum Drift {
     /// The interface does not have the recorded MAC.
     Mac(IfName),
     /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
-    SubinterfaceMode(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
+    SubinterfaceMode(IfName, SubinterfaceModeSettings, SubinterfaceModeSettings),
     /// The host shim, through which the host reaches the containers on a NIC, is missing, down or
     /// not fully configured.
     NoShim(IfName),

@@ -5,7 +5,7 @@ use super::drift::Drift;
 use super::{BridgeSideState, HostSideState};
 use crate::link::nic_side::NicSideState;
 use crate::link::ovs_side;
-use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
+use netpipe_plan::step::nic_subinterface_step::SubinterfaceModeSettings;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, PortVlans};
 use netpipe_sys::link::Link;
@@ -77,10 +77,13 @@ fn find_macvlan_or_ipvlan_drift(
     }
 
     if let (Some(subinterface), Some(link)) = (&record.nic, link) {
-        let expected =
-            MacvlanOrIpvlanMode { mode: subinterface.mode, sources: subinterface.sources.clone() };
-        let actual =
-            link.nic_mode.map(|mode| MacvlanOrIpvlanMode { mode, sources: link.sources.clone() });
+        let expected = SubinterfaceModeSettings {
+            mode: subinterface.mode,
+            sources: subinterface.sources.clone(),
+        };
+        let actual = link
+            .nic_mode
+            .map(|mode| SubinterfaceModeSettings { mode, sources: link.sources.clone() });
         if let Some(actual) = actual.filter(|actual| *actual != expected) {
             drifts.push(Drift::SubinterfaceMode(record.owner.ifname.clone(), actual, expected));
         }

@@ -19,7 +19,7 @@ use netpipe_context::Context;
 use netpipe_context::agent::per_boot_state_dir_path;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
+use netpipe_lookup::net_admin::ContainerProcessSelector;
 use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
@@ -30,7 +30,7 @@ use netpipe_registry::record::AttachmentRecord;
 /// container's processes, and is `None` if the target is not a container.
 pub fn is_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsInodeAndMainPid>,
+    processes: Option<&ContainerProcessSelector>,
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<bool> {
@@ -47,7 +47,7 @@ pub fn is_self_managed(
 /// default route goes with it, and restoring netpipe's would send the traffic in the clear.
 fn has_or_had_net_admin(
     ctx: &Context,
-    processes: &NetnsInodeAndMainPid,
+    processes: &ContainerProcessSelector,
     record: &AttachmentRecord,
 ) -> bool {
     // One link for each container, which leads to the cookie of its namespace.
@@ -99,7 +99,7 @@ pub fn has_container_moved_default_route(
 /// changes.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsInodeAndMainPid>,
+    processes: Option<&ContainerProcessSelector>,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     host: &HostSideState,

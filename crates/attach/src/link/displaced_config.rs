@@ -9,17 +9,17 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::{Executor, FailedSteps};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
-use netpipe_plan::{NetnsSide, RouteWithIfName, Step, VethStep, teardown};
+use netpipe_plan::{InterfaceRoute, NetnsSide, Step, VethStep, teardown};
 use netpipe_registry::link_ends::VethPeerRecord;
 use netpipe_registry::record::{
-    AttachmentId, AttachmentRecord, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
+    AttachmentId, AttachmentRecord, LO_DISABLE_IPV6_SYSCTL, SavedNetnsSettings,
 };
 use netpipe_spec::Sysctl;
 
 /// Returns what the steps overwrite in the target, for a later detach to restore: deleted routes,
 /// and the old values of namespace-wide sysctls.
-pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRoutesAndSysctls {
-    let mut saved = SavedRoutesAndSysctls::default();
+pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedNetnsSettings {
+    let mut saved = SavedNetnsSettings::default();
     for step in steps {
         match step {
             Step::DelRoute(route) => saved.routes.push(route.clone()),
@@ -56,13 +56,13 @@ pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -
 ///
 /// For a sysctl the oldest value wins, because it is the original. For a route the newest wins,
 /// because another program added it after netpipe removed the earlier route.
-pub fn merge_saved_routes_and_sysctls(
-    saved: &SavedRoutesAndSysctls,
-    displaced: SavedRoutesAndSysctls,
-) -> SavedRoutesAndSysctls {
+pub fn merge_saved_netns_settings(
+    saved: &SavedNetnsSettings,
+    displaced: SavedNetnsSettings,
+) -> SavedNetnsSettings {
     let mut merged = saved.clone();
     for new_route in displaced.routes {
-        let has_same_key = |saved_route: &&mut RouteWithIfName| {
+        let has_same_key = |saved_route: &&mut InterfaceRoute| {
             saved_route.route.destination == new_route.route.destination
                 && saved_route.route.metric == new_route.route.metric
         };
@@ -141,7 +141,7 @@ fn run_restore_steps(
     // A route in a table of its own comes with a policy rule, which does not go away with the link.
     // So there may be work to do although nothing was saved.
     let has_policy_rules = record.routes.iter().any(|route| route.table.is_some());
-    if record.saved == SavedRoutesAndSysctls::default() && !has_policy_rules {
+    if record.saved == SavedNetnsSettings::default() && !has_policy_rules {
         return Ok(FailedSteps::new());
     }
 
@@ -221,14 +221,14 @@ fn transfer_to_records_of_same_target(
 pub fn compute_inherited_routes_and_sysctls(
     sibling: &AttachmentRecord,
     detached: &AttachmentRecord,
-) -> SavedRoutesAndSysctls {
+) -> SavedNetnsSettings {
     let mut saved = sibling.saved.clone();
     // `sibling` cannot restore a saved route on the detached link. In each IP family in which it
     // has such a route, give it the detached link's own saved routes instead.
     for is_ipv4 in [true, false] {
-        let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
+        let is_of_family = |route: &InterfaceRoute| route.route.destination.is_ipv4() == is_ipv4;
         let is_on_detached_link =
-            |route: &RouteWithIfName| is_of_family(route) && route.dev == detached.owner.ifname;
+            |route: &InterfaceRoute| is_of_family(route) && route.dev == detached.owner.ifname;
         if !saved.routes.iter().any(is_on_detached_link) {
             continue;
         }

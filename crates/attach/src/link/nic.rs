@@ -15,7 +15,7 @@ use netpipe_host::bridge::{host_paths, port};
 use netpipe_lookup::attach_point::{self, AttachPoint};
 use netpipe_lookup::nic::{HostShimKernelState, ParentNic};
 use netpipe_plan::link_kind::macvlan_ipvlan;
-use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{NicSubinterfaceRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
     AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicSubinterfaceMode, PortVlanMode, VlanId,
@@ -171,10 +171,10 @@ fn find_link_by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<
 }
 
 /// Builds the macvlan or ipvlan part of the record. Returns `None` for other kinds of link.
-pub fn build_macvlan_or_ipvlan_record(
+pub fn build_nic_subinterface_record(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-) -> Result<Option<MacvlanOrIpvlanRecord>> {
+) -> Result<Option<NicSubinterfaceRecord>> {
     let mode = request.validated_nic_mode(attach_point.kind())?;
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
@@ -182,7 +182,7 @@ pub fn build_macvlan_or_ipvlan_record(
 
     let mut sources = request.source_macs.clone();
     sources.sort_unstable();
-    Ok(Some(MacvlanOrIpvlanRecord {
+    Ok(Some(NicSubinterfaceRecord {
         mode,
         sources,
         svlan: request.svlan,
@@ -196,7 +196,7 @@ pub fn build_macvlan_or_ipvlan_record(
 pub fn choose_requested_or_parent_mac(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-    subinterface: Option<&MacvlanOrIpvlanRecord>,
+    subinterface: Option<&NicSubinterfaceRecord>,
 ) -> Result<Option<Mac>> {
     let requested = request.mac.as_ref().map(|mac| mac.0);
     let (Some(subinterface), AttachPoint::OnNic(nic)) = (subinterface, attach_point) else {

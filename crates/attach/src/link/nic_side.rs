@@ -16,7 +16,7 @@ use netpipe_lookup::nic::{HostShimKernelState, format_vlan_ifname};
 use netpipe_plan::link_kind::macvlan_ipvlan as plan;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
-use netpipe_registry::nic_link::{HostShim, MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{HostShim, NicSubinterfaceRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, format_owner_mark};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
@@ -178,7 +178,7 @@ pub fn plan_shim_and_vlan_cleanup(
 /// created or has been deleted, the name of the outer VLAN.
 fn find_topmost_vlan_name(
     record: &AttachmentRecord,
-    nic: &MacvlanOrIpvlanRecord,
+    nic: &NicSubinterfaceRecord,
     links: &[Link],
 ) -> Result<IfName> {
     let parent_exists = links.iter().any(|link| link.name == nic.parent.as_str());

@@ -138,8 +138,8 @@ fn query_ovs_bridge_and_port(
 pub fn build_connect_options<'a>(
     ctx: &'a Context,
     record: &'a AttachmentRecord,
-) -> ovs::OvsdbAddressAndInterrupt<'a> {
-    ovs::OvsdbAddressAndInterrupt {
+) -> ovs::OvsdbConnectOptions<'a> {
+    ovs::OvsdbConnectOptions {
         configured_address: record.ovs_db.as_ref().or(ctx.ovs_db.as_ref()),
         interrupt: &ctx.interrupt,
     }

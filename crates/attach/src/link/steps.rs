@@ -10,7 +10,7 @@ use super::names;
 use netpipe_base::{Error, Result};
 use netpipe_host::bridge::linux_bridge;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::ovs::OvsBridge;
 use netpipe_plan::DhcpStep;
 use netpipe_plan::addressing::{self, DefaultRouteNextHop, IpFamilySet};
@@ -61,7 +61,7 @@ pub fn plan_attachment(
     steps.extend(plan_addresses_and_routes(record, defaults, &record.addresses, netns_state)?);
 
     let lease_steps =
-        lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
+        lease::dynamic_address_request_steps(record, &record.leasing.requested_kinds, netns_state);
     insert_before_announcement(&mut steps, lease_steps);
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         delay_announcement_until_forwarding(port, bridge, &mut steps);
@@ -104,10 +104,8 @@ fn read_accept_ra_if_bridge_is_new(
     attach_point: &AttachPoint,
 ) -> Option<String> {
     match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
-            linux_bridge::read_default_accept_ra()
-        }
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
+        AttachPoint::Bridge(RequestedBridge::Missing(_)) => linux_bridge::read_default_accept_ra(),
+        AttachPoint::Bridge(RequestedBridge::Existing(link))
             if is_half_created(link, record.store) =>
         {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", link.name))
@@ -123,7 +121,7 @@ fn read_accept_ra_if_bridge_is_new(
 /// A separate waiting step is added only if the bridge runs spanning tree.
 fn delay_announcement_until_forwarding(
     name: &IfName,
-    bridge: &ExistingOrMissingBridge,
+    bridge: &RequestedBridge,
     steps: &mut Vec<Step>,
 ) {
     let Some(announce_index) = find_announce_step_index(steps) else {
@@ -132,7 +130,7 @@ fn delay_announcement_until_forwarding(
     if let Step::Announce { port, .. } = &mut steps[announce_index] {
         *port = Some(name.clone());
     }
-    if let ExistingOrMissingBridge::Existing(Link { stp: true, .. }) = bridge {
+    if let RequestedBridge::Existing(Link { stp: true, .. }) = bridge {
         let port = name.clone();
         steps.insert(announce_index, Step::AwaitForwarding { port, ovs_db: None });
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::claim_or_withhold_names;
-use super::engine_view::{EngineWithContainers, list_containers_by_engine};
+use super::engine_view::{EngineContainerListing, list_containers_by_engine};
 use netpipe_base::Result;
 use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_containers::{EngineClient, ListedContainer};
@@ -52,8 +52,8 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
 }
 
 /// A later pass would hand a stopped container the name of another host's that is merely down.
-fn adopt_stopped_containers_once(ctx: &Context, engine: &mut EngineWithContainers) -> Result<()> {
-    let EngineWithContainers { client, containers } = engine;
+fn adopt_stopped_containers_once(ctx: &Context, engine: &mut EngineContainerListing) -> Result<()> {
+    let EngineContainerListing { client, containers } = engine;
     let registry = ctx.registry()?;
     let socket = client.socket_path_on_host();
     let fabric = ctx.membership.as_ref().map(|member| member.fabric.id);
@@ -145,13 +145,13 @@ fn claim_names_of_stopped(
 
 fn find_stateful(
     ctx: &Context,
-    engines: &mut [EngineWithContainers],
+    engines: &mut [EngineContainerListing],
     record: &AttachmentRecord,
 ) -> Result<Option<Box<StatefulContainer>>> {
     let Some(id) = record.short_container_id() else {
         return Ok(None);
     };
-    for EngineWithContainers { client, containers } in engines {
+    for EngineContainerListing { client, containers } in engines {
         if let Some(listed) = containers.iter().find(|listed| listed.id.starts_with(id)) {
             return client.find_stateful(&listed.to_container(), &ctx.interrupt);
         }

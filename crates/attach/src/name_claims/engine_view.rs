@@ -6,7 +6,7 @@ use netpipe_base::Result;
 use netpipe_containers::{EngineClient, ListedContainer, engine_socket, engine_status};
 use netpipe_context::Context;
 
-pub(super) struct EngineWithContainers {
+pub(super) struct EngineContainerListing {
     pub client: EngineClient,
     pub containers: Vec<ListedContainer>,
 }
@@ -14,13 +14,13 @@ pub(super) struct EngineWithContainers {
 pub(super) fn list_containers_by_engine(
     ctx: &Context,
     sockets: &[PathBuf],
-) -> Result<Vec<EngineWithContainers>> {
+) -> Result<Vec<EngineContainerListing>> {
     let mut engines = Vec::new();
     for socket in sockets {
         if engine_status::is_engine_running(socket) {
             let mut client = EngineClient::from_url(Some(&socket.display().to_string()))?;
             let containers = client.list_containers(&[], &ctx.interrupt)?;
-            engines.push(EngineWithContainers { client, containers });
+            engines.push(EngineContainerListing { client, containers });
         }
     }
     Ok(engines)

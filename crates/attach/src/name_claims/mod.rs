@@ -18,7 +18,7 @@ use netpipe_context::Context;
 
 use netpipe_registry::host_removal::host_del_hint;
 use netpipe_registry::name_claim::NameClaimRecord;
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::labels::REPLICAS_LABEL;
 use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{DnsAlias, NetworkName, escape_and_truncate};
@@ -270,9 +270,9 @@ pub fn claim_names_at_join(
 
     let named_record = AttachmentRecord {
         stateful: Some(container),
-        dns: Some(Box::new(ContainerDnsNamesAndServers {
+        dns: Some(Box::new(ContainerDnsSettings {
             names: list_names(),
-            ..ContainerDnsNamesAndServers::default()
+            ..ContainerDnsSettings::default()
         })),
         ..record.clone()
     };

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use super::engine_view::{EngineWithContainers, list_containers_by_engine};
+use super::engine_view::{EngineContainerListing, list_containers_by_engine};
 use netpipe_base::Result;
 use netpipe_containers::ListedContainer;
 use netpipe_containers::starting::find_container_on_disk;
@@ -111,7 +111,7 @@ pub fn find_unused_names(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<Unuse
 }
 
 /// Returns whether a container that no engine has listed, or another of its name, may still exist.
-fn may_exist_unlisted(container: &StatefulContainer, engines: &[EngineWithContainers]) -> bool {
+fn may_exist_unlisted(container: &StatefulContainer, engines: &[EngineContainerListing]) -> bool {
     if let Some(directory) = container.described_in.as_ref().filter(|path| path.is_dir()) {
         return [&container.id, &container.name]
             .into_iter()

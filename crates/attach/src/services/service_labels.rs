@@ -20,7 +20,8 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::merge_published_ports;
 use netpipe_spec::{
-    AttachRequest, NetworkSpec, PortIndex, PortMapping, ServiceName, ServicesAndPorts, TenantName,
+    AttachRequest, NetworkSpec, PortIndex, PortMapping, ServiceExposureLabels, ServiceName,
+    TenantName,
 };
 
 /// A summary of another link of the same container.
@@ -92,10 +93,10 @@ pub fn read_network_with_internal_flag(
 /// A link with outbound NAT takes the services over from a link on an internal network, which
 /// cannot publish ports.
 pub fn select_for_link(
-    labelled: &ServicesAndPorts,
+    labelled: &ServiceExposureLabels,
     network: &NetworkSpec,
     other_links: &[OtherContainerLink],
-) -> ServicesAndPorts {
+) -> ServiceExposureLabels {
     // Services are balanced by the tenant's router, so the network's traffic has to pass through
     // it.
     let is_routed_by_tenant = network.router_bypass_reason().is_none();
@@ -105,7 +106,7 @@ pub fn select_for_link(
     let ports_may_go_here = gets_services || labelled.services.is_empty();
     let gets_ports = network.has_outbound_nat() && ports_may_go_here;
 
-    ServicesAndPorts {
+    ServiceExposureLabels {
         services: if gets_services { labelled.services.clone() } else { Vec::new() },
         ports: if gets_ports {
             // Leave out the ports that an earlier link already has, for example a link in another
@@ -120,9 +121,9 @@ pub fn select_for_link(
 /// Returns the part of a container's labelled ports and services that is not yet assigned to any of
 /// `links`. The services count as assigned once any link is a backend.
 pub fn find_unassigned_services_and_ports(
-    labelled: &ServicesAndPorts,
+    labelled: &ServiceExposureLabels,
     links: &[OtherContainerLink],
-) -> ServicesAndPorts {
+) -> ServiceExposureLabels {
     let mut unassigned = labelled.clone();
     if links.iter().any(|link| link.backend_in.is_some()) {
         unassigned.services.clear();
@@ -139,10 +140,10 @@ pub fn find_unassigned_services_and_ports(
 /// If this link cannot take them either, the network's checks later reject the container with the
 /// actual reason.
 pub fn select_remainder_for_last_link(
-    labelled: &ServicesAndPorts,
+    labelled: &ServiceExposureLabels,
     network: &NetworkSpec,
     other_links: &[OtherContainerLink],
-) -> ServicesAndPorts {
+) -> ServiceExposureLabels {
     let selected = select_for_link(labelled, network, other_links);
     let mut unassigned = find_unassigned_services_and_ports(labelled, other_links);
     // This link may get the services although another link has them, for example if that link is in
@@ -170,7 +171,7 @@ pub fn list_engine_attachments_in_netns(
 /// for `deregister_other_links_as_backends`, or no links if the labels ask for nothing.
 pub fn add_services_and_ports_to_request(
     ctx: &Context,
-    labelled: &ServicesAndPorts,
+    labelled: &ServiceExposureLabels,
     request: &mut AttachRequest,
     network: &NetworkSpec,
     is_last: bool,
@@ -304,7 +305,7 @@ pub(crate) fn set_services_and_reply_routes(
 #[cfg(test)]
 mod tests {
     use super::{
-        NetworkSpec, OtherContainerLink, ServicesAndPorts, select_for_link,
+        NetworkSpec, OtherContainerLink, ServiceExposureLabels, select_for_link,
         select_remainder_for_last_link,
     };
 
@@ -314,7 +315,7 @@ mod tests {
 
     #[test]
     fn a_container_is_a_backend_once_in_each_tenant() {
-        let labelled = ServicesAndPorts {
+        let labelled = ServiceExposureLabels {
             services: vec!["api".parse().unwrap()],
             ports: vec!["80:80".parse().unwrap()],
         };
@@ -333,7 +334,8 @@ mod tests {
         let internal = NetworkSpec { internal: true, ..tenant_network("a") };
         let other_tenant = tenant_network("b");
         let layer2 = NetworkSpec { layer2: true, ..tenant_network("a") };
-        let count = |selected: ServicesAndPorts| (selected.services.len(), selected.ports.len());
+        let count =
+            |selected: ServiceExposureLabels| (selected.services.len(), selected.ports.len());
 
         // Each case has the link's network, the container's other link, and what the link gets when
         // more links follow and when it is the last. What it gets is a number of services and a

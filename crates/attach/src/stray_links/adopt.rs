@@ -7,7 +7,7 @@ use crate::attach::managed_network;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{NicSubinterfaceRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::{attachment_list, keys};
 use netpipe_spec::{IfName, LinkKind, NetworkName, PortVlanMode, VlanId};
@@ -240,7 +240,7 @@ impl StrayLink {
                 .cannot_adopt_error("the kernel does not report enough about this kind of link"));
         };
 
-        let nic = MacvlanOrIpvlanRecord {
+        let nic = NicSubinterfaceRecord {
             mode,
             sources: self.link.sources.clone(),
             svlan: None,
@@ -308,7 +308,7 @@ struct DetectedAttachPoint {
     kind: LinkKind,
     link: IfName,
     vlan: Option<VlanId>,
-    nic: Option<MacvlanOrIpvlanRecord>,
+    nic: Option<NicSubinterfaceRecord>,
 }
 
 impl DetectedAttachPoint {

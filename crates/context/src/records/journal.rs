@@ -77,7 +77,7 @@ impl JournalStoreIdentity {
 }
 
 /// The journal's first two lines.
-pub struct JournalRevisionAndStoreId {
+pub struct JournalHead {
     /// The store revision of the host's last change, or `CHANGES_LOST_POSITION`.
     pub position: Revision,
     pub header: JournalStoreIdentity,
@@ -85,7 +85,7 @@ pub struct JournalRevisionAndStoreId {
     rewritten_bytes: u64,
 }
 
-impl JournalRevisionAndStoreId {
+impl JournalHead {
     /// Returns whether the store lacks changes that this host's journal has.
     ///
     /// There are three signs of a loss:
@@ -183,18 +183,18 @@ impl CommittedWritesJournal {
 
     /// Reads the journal's first two lines. Returns `None` if the journal is empty or being
     /// rewritten.
-    pub fn read_head(&self) -> Option<JournalRevisionAndStoreId> {
+    pub fn read_head(&self) -> Option<JournalHead> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
         let (header, rewritten_bytes) = serde_json::from_slice(lines.next()?).ok()?;
-        Some(JournalRevisionAndStoreId { position, header, rewritten_bytes })
+        Some(JournalHead { position, header, rewritten_bytes })
     }
 
     /// Reads the journal's first two lines, waiting for a rewrite to end if necessary. The caller
     /// must not hold the lock.
-    pub fn read_head_blocking(&self) -> Option<JournalRevisionAndStoreId> {
+    pub fn read_head_blocking(&self) -> Option<JournalHead> {
         self.read_head()
             // A rewrite holds the lock, so after a failed read, taking the lock waits for any
             // rewrite to end.

@@ -17,7 +17,7 @@ use netpipe_registry::{host_records, record::encode};
 use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse};
 
 /// The local copy, wrapped so that every read and write first applies the journal's new entries.
-pub(super) struct OfflineStoreWithJournal {
+pub(super) struct JournalSyncedOfflineStore {
     pub store: OfflineStore,
     pub journal: CommittedWritesJournal,
     /// The journal's position (the revision of the host's last change) and file length when its
@@ -26,7 +26,7 @@ pub(super) struct OfflineStoreWithJournal {
     pub last_synced: Mutex<(Revision, u64)>,
 }
 
-impl OfflineStoreWithJournal {
+impl JournalSyncedOfflineStore {
     /// Applies new journal entries to the copy. Runs before each access, because the request may
     /// have waited for a lock while another request made changes. A failure is only logged, so that
     /// containers still start on a full disk.
@@ -167,7 +167,7 @@ fn merge_offline_change(change: &OfflineChange, stored: Vec<u8>) -> Option<Vec<u
     is_undone.then_some(stored)
 }
 
-impl Kv for OfflineStoreWithJournal {
+impl Kv for JournalSyncedOfflineStore {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         self.sync_from_journal().range(request)
     }
@@ -196,7 +196,7 @@ mod tests {
     struct OutageFixture {
         shared: LocalKv,
         copy: LocalStoreCopy,
-        request: OfflineStoreWithJournal,
+        request: JournalSyncedOfflineStore,
         _directory: tempfile::TempDir,
     }
 
@@ -226,7 +226,8 @@ mod tests {
                 state_dir: directory.path().into(),
                 members: String::new(),
             };
-            let request = OfflineStoreWithJournal { store, journal, last_synced: Mutex::default() };
+            let request =
+                JournalSyncedOfflineStore { store, journal, last_synced: Mutex::default() };
             Self { shared, copy, request, _directory: directory }
         }
 

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::journal::{CHANGES_LOST_POSITION, JournalRevisionAndStoreId};
+use super::journal::{CHANGES_LOST_POSITION, JournalHead};
 use super::membership::{FabricFileName, FabricMembership, remove_dir_with_retries};
 use super::offline::{PRE_OUTAGE_VALUE_PREFIX, lock_local_copy};
 use super::{RecordStore, SharedStoreConfig, StoreConfig};
@@ -123,7 +123,7 @@ impl LocalStoreCopy {
 
     /// Takes the journal's position (the revision of the host's last change) and restore time, for
     /// the next refresh.
-    pub(super) fn with_journal_head(mut self, journal: Option<JournalRevisionAndStoreId>) -> Self {
+    pub(super) fn with_journal_head(mut self, journal: Option<JournalHead>) -> Self {
         self.republished_restore_time = journal.as_ref().map(|head| head.header.restored);
         // `CHANGES_LOST_POSITION` is a marker, not a revision. Use 0 then, as without a journal.
         self.source.position = journal

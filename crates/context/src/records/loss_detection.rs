@@ -13,8 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::journal::{
-    self, CHANGES_LOST_POSITION, CommittedWritesJournal, JournalRevisionAndStoreId,
-    JournalStoreIdentity,
+    self, CHANGES_LOST_POSITION, CommittedWritesJournal, JournalHead, JournalStoreIdentity,
 };
 use super::local_copy::{LocalCopySnapshot, LocalStoreCopy};
 use super::{RecordStore, republish_networks};
@@ -47,7 +46,7 @@ pub const STORE_BEHIND_WARNING: &str =
 
 /// What the loss detector has found, to be reported by the request that opened the store.
 #[derive(Debug, Default)]
-pub(super) struct LossWarningsAndFlags {
+pub(super) struct StoreLossFindings {
     warnings: Mutex<Vec<String>>,
     /// Set after lost changes were republished, which invalidates the local copy's revision.
     pub has_restored: AtomicBool,
@@ -55,7 +54,7 @@ pub(super) struct LossWarningsAndFlags {
     is_behind: AtomicBool,
 }
 
-impl LossWarningsAndFlags {
+impl StoreLossFindings {
     pub fn add_warning(&self, text: String) {
         lock_ignoring_poison(&self.warnings).push(text);
     }
@@ -75,7 +74,7 @@ pub(super) struct LossDetector {
     state_dir: PathBuf,
     /// The local copy. `None` for the embedded store, which has none.
     copy: Option<LocalStoreCopy>,
-    findings: Arc<LossWarningsAndFlags>,
+    findings: Arc<StoreLossFindings>,
     last_check: Mutex<Instant>,
 }
 
@@ -104,7 +103,7 @@ struct LocalKnowledge {
 /// Returns the store's last restore, unless this host has republished its records since.
 fn find_unhandled_restore(
     registration: &StoredHostRegistration,
-    head: Option<&JournalRevisionAndStoreId>,
+    head: Option<&JournalHead>,
     local_copy: Option<&LocalCopySnapshot>,
 ) -> Option<UnhandledRestore> {
     let restore = registration.restored?;
@@ -133,7 +132,7 @@ fn find_unhandled_restore(
 impl LossDetector {
     /// Reads the journal's head. Returns `None` if the journal is empty, or belongs to another boot
     /// or store.
-    fn read_journal_head(&self) -> Option<JournalRevisionAndStoreId> {
+    fn read_journal_head(&self) -> Option<JournalHead> {
         let head = self.journal.read_head();
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
     }
@@ -158,7 +157,7 @@ impl LossDetector {
     /// in between.
     fn store_matches_journal(
         &self,
-        head_before: Option<&JournalRevisionAndStoreId>,
+        head_before: Option<&JournalHead>,
         registration: &StoredHostRegistration,
     ) -> bool {
         head_before.is_some_and(|head| !head.store_lacks_changes(registration))
@@ -229,7 +228,7 @@ impl LossDetector {
 
     fn collect_local_records(
         &self,
-        head: Option<JournalRevisionAndStoreId>,
+        head: Option<JournalHead>,
         local_copy: Option<LocalCopySnapshot>,
     ) -> Result<LocalKnowledge> {
         // Without a journal, as after a reboot, the local copy is all that there is.
@@ -604,7 +603,7 @@ impl RecordStore {
     /// embedded store, and for a shared store that recently lost this host's changes and may still
     /// lack theirs.
     pub fn has_other_hosts_records(&self) -> bool {
-        let has_recent_loss = |head: JournalRevisionAndStoreId| {
+        let has_recent_loss = |head: JournalHead| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
         };
         let head = || self.read_only_loss_detector()?.read_journal_head();
@@ -630,7 +629,7 @@ impl RecordStore {
     }
 
     /// Returns the journal's head, which is saved with each refresh of the local copy.
-    pub(super) fn journal_head(&self) -> Option<JournalRevisionAndStoreId> {
+    pub(super) fn journal_head(&self) -> Option<JournalHead> {
         self.read_only_loss_detector()?.read_journal_head()
     }
 

@@ -155,7 +155,7 @@ pub struct RecordStore {
     /// refresh of the local copy must read.
     changed_keys: tracked_store::ChangedKeysToRefresh,
     /// The warnings and flags from checking whether the store has lost writes.
-    findings: Arc<loss_detection::LossWarningsAndFlags>,
+    findings: Arc<loss_detection::StoreLossFindings>,
     snapshot_source: SnapshotSource,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,

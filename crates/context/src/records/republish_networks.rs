@@ -23,7 +23,7 @@ use netpipe_plan::router::{allocation, renumber};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::host_republish::{self, LocalRecordSnapshot};
 use netpipe_registry::record::{NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, Registry, keys, prefix_unchanged_since_guard};
 use netpipe_spec::NetworkName;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -123,7 +123,7 @@ impl RepublishPlan {
         local: &LocalRecordSnapshot<'_>,
         to_republish: BTreeMap<NetworkName, NetworkRecord>,
         networks: &mut Vec<NamedNetwork>,
-        numbers: &UsedOrRetiredTenantNumbers,
+        numbers: &TakenTenantNumbers,
     ) -> Result<Vec<Op>> {
         let mut ops = Vec::new();
         for (name, record) in to_republish {
@@ -204,7 +204,7 @@ fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> 
 fn plan_removed_networks(
     removed: Vec<NamedNetwork>,
     networks: &mut Vec<NamedNetwork>,
-    numbers: &UsedOrRetiredTenantNumbers,
+    numbers: &TakenTenantNumbers,
 ) -> Result<Vec<Op>> {
     let mut ops = Vec::new();
     for (name, record) in removed {
@@ -269,16 +269,16 @@ impl StoredNetworks {
 /// The tenant numbers that have been handed out.
 struct TenantNumbers {
     /// The store's record of the numbers, if it has one.
-    stored: Option<UsedOrRetiredTenantNumbers>,
+    stored: Option<TakenTenantNumbers>,
     has_local_record: bool,
     /// All numbers that the store or this host has assigned.
-    used: UsedOrRetiredTenantNumbers,
+    used: TakenTenantNumbers,
 }
 
 impl TenantNumbers {
     fn collect(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Self {
         let key = keys::tenant_numbers_key();
-        let decode_numbers = |value: &[u8]| decode::<UsedOrRetiredTenantNumbers>(&key, value).ok();
+        let decode_numbers = |value: &[u8]| decode::<TakenTenantNumbers>(&key, value).ok();
         let stored_pair = stored.iter().find(|pair| pair.key == key);
         let stored_numbers = stored_pair.and_then(|pair| decode_numbers(&pair.value));
         let local_numbers = local.pairs.get(&key).and_then(|value| decode_numbers(value));

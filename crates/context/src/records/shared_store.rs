@@ -16,7 +16,7 @@ use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, path::PathBuf};
 
-use super::journal_catch_up::OfflineStoreWithJournal;
+use super::journal_catch_up::JournalSyncedOfflineStore;
 use super::local_copy::{LocalStoreCopy, has_offline_changes};
 use super::offline::{OfflineStore, outage_error, read_pre_outage_values};
 use super::removed_hosts::{self, RemovalFence};
@@ -453,7 +453,7 @@ impl RecordStore {
         // journal.
         let writes = !self.access_mode.is_read_only() && !dry_run::is_enabled();
         if writes && let Some(journal) = self.open_journal() {
-            return Ok(Box::new(OfflineStoreWithJournal {
+            return Ok(Box::new(JournalSyncedOfflineStore {
                 store,
                 journal,
                 last_synced: Mutex::default(),

@@ -1,6 +1,6 @@
 //! Takes one DNS query from its arrival to its answer. Start at `DnsServer::answer_query`.
 //!
-//! Under the lock of the names, the name yields an `AnswerOrForwardDecision`, and the client's
+//! Under the lock of the names, the name yields an `DnsQueryDecision`, and the client's
 //! outbound lists and exit turn that into a `QueryAction`. The action, which may wait for other
 //! servers, is carried out without that lock.
 
@@ -9,17 +9,16 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::DnsServer;
-use super::cached_names::CachedNamesAndAttachments;
+use super::cached_names::NameCacheContents;
 use super::forward::ClientUpstreamRoute;
 use super::query_histories::read_host_search_domains;
 use super::restricted_query::OutboundFilteredQuery;
-use super::serve::{ListenerNetns, ListenerNetnsAndAddress};
+use super::serve::{DnsListenerLocation, ListenerNetns};
 use crate::network_servers::NetworkUpstreams;
 use crate::reserved_names::NeverForwardedNames;
 use crate::{
-    AnswerOrForwardDecision, ClientQuotaKey, ContainerDnsAttachments, DnsMessage,
-    NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy,
-    QueryAddressesAndTransport, response,
+    ClientQuotaKey, ContainerDnsAttachments, DnsMessage, DnsQueryDecision, DnsQueryOrigin,
+    NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy, response,
 };
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
@@ -44,9 +43,9 @@ enum QueryAction {
 /// A query, and what the server knows about its client while it holds the lock of the names.
 struct LocalLookup<'a> {
     query_bytes: &'a [u8],
-    client_info: QueryAddressesAndTransport,
+    client_info: DnsQueryOrigin,
     client: &'a IdentifiedClient,
-    state: &'a CachedNamesAndAttachments,
+    state: &'a NameCacheContents,
     tenant: Option<&'a TenantName>,
     /// All names of `tenant`, or of the networks without a tenant.
     names: &'a NameTable,
@@ -59,8 +58,8 @@ impl DnsServer {
     pub(super) async fn answer_query(
         &self,
         query_bytes: &[u8],
-        client_info: QueryAddressesAndTransport,
-        listener: &ListenerNetnsAndAddress,
+        client_info: DnsQueryOrigin,
+        listener: &DnsListenerLocation,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
         if !self.is_client_served(query_bytes, client_info.address, listener).await {
@@ -85,7 +84,7 @@ impl DnsServer {
         &self,
         query_bytes: &[u8],
         address: IpAddr,
-        listener: &ListenerNetnsAndAddress,
+        listener: &DnsListenerLocation,
     ) -> bool {
         // Always answer the detection probe: a container's start waits for it, and the container
         // may not be among the names yet.
@@ -101,8 +100,8 @@ impl DnsServer {
     fn choose_query_action(
         &self,
         query_bytes: &[u8],
-        client_info: QueryAddressesAndTransport,
-        listener: &ListenerNetnsAndAddress,
+        client_info: DnsQueryOrigin,
+        listener: &DnsListenerLocation,
     ) -> Option<QueryAction> {
         let state = self.names.read_lock();
         let tenant = listener.tenant();
@@ -121,7 +120,7 @@ impl DnsServer {
         };
 
         let decision = self.decide_from_local_names(&lookup);
-        if decision != AnswerOrForwardDecision::Forward {
+        if decision != DnsQueryDecision::Forward {
             self.record_answer_in_history(&lookup, &policy);
         }
         self.decision_to_action(decision, &lookup, policy)
@@ -129,19 +128,19 @@ impl DnsServer {
 
     /// Answers from netpipe's own names. Also remembers an answered name, so that it is not
     /// forwarded to a public server after its container has stopped.
-    fn decide_from_local_names(&self, lookup: &LocalLookup<'_>) -> AnswerOrForwardDecision {
+    fn decide_from_local_names(&self, lookup: &LocalLookup<'_>) -> DnsQueryDecision {
         // A tenant's looped-back query seems to come from the host. Answering it from the host's
         // view would show the tenant names from outside the tenant, so forward it again.
         let is_from_host = lookup.client.quota_key == ClientQuotaKey::Host;
         if is_from_host && self.forwarder.is_looped_back_tenant_query(lookup.query_bytes) {
-            return AnswerOrForwardDecision::Forward;
+            return DnsQueryDecision::Forward;
         }
 
         let decision =
             crate::answer_from_local_names(&lookup.view, lookup.query_bytes, lookup.client_info);
         let name = crate::lowercase_qname(lookup.query_bytes);
         let mut reserved = lock_ignoring_poison(&self.reserved);
-        if decision == AnswerOrForwardDecision::Forward {
+        if decision == DnsQueryDecision::Forward {
             return self.forward_unless_reserved(lookup, &reserved, &name);
         }
 
@@ -154,14 +153,14 @@ impl DnsServer {
         lookup: &LocalLookup<'_>,
         reserved: &NeverForwardedNames,
         name: &str,
-    ) -> AnswerOrForwardDecision {
+    ) -> DnsQueryDecision {
         // Until the networks have been loaded, the client's tenant is unknown. So fail for a name
         // that is reserved in any tenant.
         let are_networks_loaded = lookup.state.has_networks;
         if !are_networks_loaded && reserved.may_be_reserved(name) {
             return match crate::build_servfail_response(lookup.query_bytes) {
-                Some(failure) => AnswerOrForwardDecision::Answer(failure),
-                None => AnswerOrForwardDecision::Nothing,
+                Some(failure) => DnsQueryDecision::Answer(failure),
+                None => DnsQueryDecision::Nothing,
             };
         }
 
@@ -170,7 +169,7 @@ impl DnsServer {
         {
             return self.answer_reserved_name(lookup, &query, name);
         }
-        AnswerOrForwardDecision::Forward
+        DnsQueryDecision::Forward
     }
 
     /// Answers for a name that has no record but must not be forwarded, such as a stopped
@@ -180,7 +179,7 @@ impl DnsServer {
         lookup: &LocalLookup<'_>,
         query: &DnsMessage<'_>,
         name: &str,
-    ) -> AnswerOrForwardDecision {
+    ) -> DnsQueryDecision {
         let hosts_file_answer = if lookup.view.may_use_host_resolvers() {
             self.answer_from_hosts_file(query, lookup.client_info)
         } else {
@@ -190,7 +189,7 @@ impl DnsServer {
             .unwrap_or_else(|| response::build_short_lived_nxdomain_response(query));
         // A client that is no local container has no engine to ask.
         let Some(container) = &lookup.client.container else {
-            return AnswerOrForwardDecision::Answer(local_answer);
+            return DnsQueryDecision::Answer(local_answer);
         };
 
         // Let Docker answer with an address in one of the container's other networks. Docker also
@@ -202,9 +201,9 @@ impl DnsServer {
             && !lookup.view.name_tables().any(|names| names.is_withheld(name));
         let subnets = container.read_connected_subnets(include_netpipe_subnets);
         if subnets.is_empty() {
-            AnswerOrForwardDecision::Answer(local_answer)
+            DnsQueryDecision::Answer(local_answer)
         } else {
-            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets)
+            DnsQueryDecision::UnlessDocker(local_answer, subnets)
         }
     }
 
@@ -221,32 +220,31 @@ impl DnsServer {
     /// Applies the client's `policy` to a decision. Returns `None` if the query gets no response.
     fn decision_to_action(
         &self,
-        decision: AnswerOrForwardDecision,
+        decision: DnsQueryDecision,
         lookup: &LocalLookup<'_>,
         policy: OutboundDnsPolicy,
     ) -> Option<QueryAction> {
         match decision {
-            AnswerOrForwardDecision::Nothing => None,
-            AnswerOrForwardDecision::Answer(answer) => Some(QueryAction::Send(answer)),
+            DnsQueryDecision::Nothing => None,
+            DnsQueryDecision::Answer(answer) => Some(QueryAction::Send(answer)),
             // Docker's server is blocked for this client, so it cannot override the local answer.
-            AnswerOrForwardDecision::AfterDocker(answer)
-            | AnswerOrForwardDecision::UnlessDocker(answer, _)
+            DnsQueryDecision::AfterDocker(answer) | DnsQueryDecision::UnlessDocker(answer, _)
                 if policy.blocks_docker_dns() =>
             {
                 Some(QueryAction::Send(answer))
             }
-            AnswerOrForwardDecision::AfterDocker(answer) => Some(QueryAction::Forward {
+            DnsQueryDecision::AfterDocker(answer) => Some(QueryAction::Forward {
                 route: self.build_upstream_route(lookup, &policy),
                 local_answer: Some(answer),
             }),
-            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets) => {
+            DnsQueryDecision::UnlessDocker(local_answer, subnets) => {
                 Some(QueryAction::CompareWithDocker {
                     route: self.build_upstream_route(lookup, &policy),
                     local_answer,
                     subnets,
                 })
             }
-            AnswerOrForwardDecision::Forward => self.choose_forwarding_action(lookup, policy),
+            DnsQueryDecision::Forward => self.choose_forwarding_action(lookup, policy),
         }
     }
 
@@ -352,7 +350,7 @@ impl DnsServer {
         &self,
         action: QueryAction,
         query_bytes: &[u8],
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
     ) -> Option<Vec<u8>> {
         match action {
             QueryAction::Send(answer) => Some(answer),
@@ -379,7 +377,7 @@ impl DnsServer {
     pub(super) async fn resolve_via_etc_hosts_or_upstream(
         &self,
         query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
         route: &ClientUpstreamRoute,
         local_answer: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
@@ -400,7 +398,7 @@ impl DnsServer {
     fn answer_from_hosts_file(
         &self,
         query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
     ) -> Option<Vec<u8>> {
         let mut hosts = lock_ignoring_poison(&self.hosts);
         hosts.reload_if_changed();
@@ -425,10 +423,10 @@ struct IdentifiedClient {
 
 impl IdentifiedClient {
     fn find(
-        state: &CachedNamesAndAttachments,
+        state: &NameCacheContents,
         names: &NameTable,
         address: IpAddr,
-        listener: &ListenerNetnsAndAddress,
+        listener: &DnsListenerLocation,
     ) -> Self {
         if let ListenerNetns::Container(cookie) = listener.netns {
             return Self {
@@ -443,7 +441,7 @@ impl IdentifiedClient {
 
     fn outbound_policy(
         &self,
-        state: &CachedNamesAndAttachments,
+        state: &NameCacheContents,
         tenant: Option<&TenantName>,
         address: IpAddr,
     ) -> OutboundDnsPolicy {
@@ -455,9 +453,9 @@ impl IdentifiedClient {
 
     fn visible_names<'a>(
         &'a self,
-        state: &'a CachedNamesAndAttachments,
+        state: &'a NameCacheContents,
         names: &'a NameTable,
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
     ) -> NamesVisibleToClient<'a> {
         let view = match &self.container {
             Some(container) => NamesVisibleToClient::for_container(state, container),
@@ -471,7 +469,7 @@ impl IdentifiedClient {
 }
 
 fn find_container_by_address(
-    state: &CachedNamesAndAttachments,
+    state: &NameCacheContents,
     names: &NameTable,
     address: IpAddr,
     tenant: Option<&TenantName>,
@@ -494,17 +492,17 @@ fn find_container_by_address(
 /// For a container in a tenant, lets Docker override a local answer only with an address in the
 /// container's own subnets: any other address would come from a public server.
 fn limit_docker_to_client_subnets(
-    decision: AnswerOrForwardDecision,
+    decision: DnsQueryDecision,
     lookup: &LocalLookup<'_>,
-) -> AnswerOrForwardDecision {
+) -> DnsQueryDecision {
     let Some(container) = &lookup.client.container else {
         return decision;
     };
     match decision {
-        AnswerOrForwardDecision::AfterDocker(local_answer) if lookup.view.has_tenant_network() => {
+        DnsQueryDecision::AfterDocker(local_answer) if lookup.view.has_tenant_network() => {
             let include_netpipe_subnets = true;
             let subnets = container.read_connected_subnets(include_netpipe_subnets);
-            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets)
+            DnsQueryDecision::UnlessDocker(local_answer, subnets)
         }
         unchanged => unchanged,
     }
@@ -521,7 +519,7 @@ fn has_outbound_list(policy: &OutboundDnsPolicy) -> bool {
 fn adapt_to_client(
     upstream_answer: Option<Vec<u8>>,
     query: &DnsMessage<'_>,
-    client_info: QueryAddressesAndTransport,
+    client_info: DnsQueryOrigin,
 ) -> Option<Vec<u8>> {
     query.adapt_response_to_query(&upstream_answer?, client_info.by_tcp)
 }

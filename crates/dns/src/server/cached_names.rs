@@ -18,14 +18,14 @@ use crate::{
 };
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordChange};
+use netpipe_registry::record_change::{RecordChange, RecordTransition};
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::CacheContents;
 
 /// The DNS names, and this host's attachment records, which come from the cache or from the local
 /// copy. Dereferences to the name tables.
 #[derive(Default)]
-pub struct CachedNamesAndAttachments {
+pub struct NameCacheContents {
     pub(super) names: NameTablesByTenant,
     pub liveness: HostLiveness,
     pub containers: AttachmentsByNetns,
@@ -53,7 +53,7 @@ pub struct CachedNamesAndAttachments {
     pub tenants_changed: Arc<Notify>,
 }
 
-impl Deref for CachedNamesAndAttachments {
+impl Deref for NameCacheContents {
     type Target = NameTablesByTenant;
 
     fn deref(&self) -> &NameTablesByTenant {
@@ -61,7 +61,7 @@ impl Deref for CachedNamesAndAttachments {
     }
 }
 
-impl CachedNamesAndAttachments {
+impl NameCacheContents {
     pub fn new(
         host: String,
         boot: String,
@@ -124,7 +124,7 @@ impl CachedNamesAndAttachments {
     fn apply_local_attachment_change(
         &mut self,
         key: &[u8],
-        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+        record: &RecordTransition<'_, AttachmentRecord>,
     ) {
         let new_value = record.now.bytes;
         let replaced = match new_value {
@@ -145,14 +145,14 @@ impl CachedNamesAndAttachments {
         if last_applied == record.before.bytes {
             self.apply_attachment_change(record);
         } else {
-            let rebased = RecordBeforeAndAfter::for_attachment(key, last_applied, new_value);
+            let rebased = RecordTransition::for_attachment(key, last_applied, new_value);
             self.apply_attachment_change(&rebased);
         }
     }
 
     /// Updates every index for a changed attachment of any host. A change on this host goes through
     /// `apply_local_attachment_change` first.
-    fn apply_attachment_change(&mut self, change: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
+    fn apply_attachment_change(&mut self, change: &RecordTransition<'_, AttachmentRecord>) {
         for (edit, record) in remove_old_then_add_new_edits(change) {
             self.names.add_or_remove_attachment(edit, record, &self.host);
             self.owners.record_attachment_names(edit, record);
@@ -203,7 +203,7 @@ impl CachedNamesAndAttachments {
     fn apply_network_change(
         &mut self,
         name: &NetworkName,
-        record: &RecordBeforeAndAfter<'_, NetworkRecord>,
+        record: &RecordTransition<'_, NetworkRecord>,
     ) {
         for (edit, NetworkRecord { spec, .. }) in remove_old_then_add_new_edits(record) {
             if let Some(tenant) = &spec.tenant {
@@ -311,21 +311,21 @@ impl CachedNamesAndAttachments {
 }
 
 fn remove_old_then_add_new_edits<'v, T>(
-    record: &'v RecordBeforeAndAfter<'_, T>,
+    record: &'v RecordTransition<'_, T>,
 ) -> impl Iterator<Item = (MapEditKind, &'v T)> {
     let edits = [MapEditKind::Remove, MapEditKind::Add].into_iter().zip(record.before_and_after());
     edits.filter_map(|(edit, record)| Some((edit, record?)))
 }
 
 pub(super) fn read_lock(
-    names: &RwLock<CachedNamesAndAttachments>,
-) -> RwLockReadGuard<'_, CachedNamesAndAttachments> {
+    names: &RwLock<NameCacheContents>,
+) -> RwLockReadGuard<'_, NameCacheContents> {
     names.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn write_lock(
-    names: &RwLock<CachedNamesAndAttachments>,
-) -> RwLockWriteGuard<'_, CachedNamesAndAttachments> {
+    names: &RwLock<NameCacheContents>,
+) -> RwLockWriteGuard<'_, NameCacheContents> {
     names.write().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -339,10 +339,10 @@ mod tests {
             "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500,"tenant":"acme"}"#;
         let record: AttachmentRecord = serde_json::from_str(text).unwrap();
         let key = (record.tenant.clone().unwrap(), IpAddr::from([10, 0, 0, 5]));
-        let shared = RwLock::new(CachedNamesAndAttachments::default());
+        let shared = RwLock::new(NameCacheContents::default());
         write_lock(&shared).last_owners.insert(key.clone(), record.clone(), MAX_REMEMBERED_STOPPED);
 
-        CachedNamesAndAttachments::replace_all_records(&shared, &CacheContents::default());
+        NameCacheContents::replace_all_records(&shared, &CacheContents::default());
 
         assert_eq!(read_lock(&shared).last_owners.get(&key), Some(&record));
     }

@@ -16,9 +16,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::DnsServer;
-use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
+use super::serve::{DnsListenerLocation, ListenerHandle, ListenerNetns};
 use super::sockets::{
-    SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_in_background, close_unused_inherited_sockets,
+    DnsListenerSockets, SYSTEMD_FD_CLOSE_DELAY, close_in_background, close_unused_inherited_sockets,
 };
 use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::{ContainerChangeNotice, ContainerDnsAttachments, NamesVisibleToClient};
@@ -365,7 +365,7 @@ async fn listen_and_divert_docker_dns(
     };
     let ListenerDescriptors { sockets, divert_table } = open_result?;
 
-    let location = ListenerNetnsAndAddress {
+    let location = DnsListenerLocation {
         netns: ListenerNetns::Container(cookie),
         address: DOCKER_DNS_IP.into(),
     };
@@ -374,7 +374,7 @@ async fn listen_and_divert_docker_dns(
 }
 
 struct ListenerDescriptors {
-    sockets: UdpAndTcpSockets,
+    sockets: DnsListenerSockets,
     divert_table: DivertTable,
 }
 
@@ -386,7 +386,7 @@ fn open_descriptors(
     netns_path: &Path,
 ) -> Result<ListenerDescriptors> {
     let fd_name = stored_fd_prefix(cookie);
-    let sockets = UdpAndTcpSockets::inherit_or_bind(&fd_name, LISTEN_ADDRESS)
+    let sockets = DnsListenerSockets::inherit_or_bind(&fd_name, LISTEN_ADDRESS)
         .or_fail_with(listen_error_context)?;
 
     // This closure runs only if no table was inherited. The namespace is tracked before Docker's

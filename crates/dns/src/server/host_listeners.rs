@@ -12,13 +12,13 @@ use std::{fmt::Display, io};
 use ipnetwork::IpNetwork;
 
 use super::DnsServer;
-use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
-use super::sockets::{SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_unused_inherited_sockets};
+use super::serve::{DnsListenerLocation, ListenerHandle, ListenerNetns};
+use super::sockets::{DnsListenerSockets, SYSTEMD_FD_CLOSE_DELAY, close_unused_inherited_sockets};
 use netpipe_context::agent::{
     UnrepairedProblemReport, raise_or_clear_failure_warning, replace_active_warnings,
 };
 use netpipe_exec::dns::port_redirect::{
-    DNS_PORT, DnsRedirectTable, NETPIPE_DNS_PORT, RedirectedServerAndClientIps,
+    DNS_PORT, DnsRedirectAddresses, DnsRedirectTable, NETPIPE_DNS_PORT,
 };
 
 const RESTART_HINT: &str = "systemctl restart netpipe-dns";
@@ -132,7 +132,7 @@ impl HostListeners {
         };
 
         let netns = ListenerNetns::Host;
-        let handle = server.spawn_listener(sockets, ListenerNetnsAndAddress { netns, address })?;
+        let handle = server.spawn_listener(sockets, DnsListenerLocation { netns, address })?;
         Ok(BridgeListener { port, handle })
     }
 
@@ -141,7 +141,7 @@ impl HostListeners {
             return;
         };
 
-        let mut desired = RedirectedServerAndClientIps::default();
+        let mut desired = DnsRedirectAddresses::default();
         for (address, listener) in &self.active {
             if listener.port != NETPIPE_DNS_PORT {
                 continue;
@@ -193,6 +193,9 @@ fn port_53_address(address: IpNetwork) -> SocketAddr {
 
 /// Inherits or binds the sockets for one address. Their name in systemd's file descriptor store
 /// starts with `h`, for host.
-fn bind_sockets(address: IpAddr, port: u16) -> io::Result<UdpAndTcpSockets> {
-    UdpAndTcpSockets::inherit_or_bind(&format!("h{address}/{port}"), SocketAddr::new(address, port))
+fn bind_sockets(address: IpAddr, port: u16) -> io::Result<DnsListenerSockets> {
+    DnsListenerSockets::inherit_or_bind(
+        &format!("h{address}/{port}"),
+        SocketAddr::new(address, port),
+    )
 }

@@ -40,7 +40,7 @@ use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::quota::PerClientQuota;
 use crate::reserved_names::NeverForwardedNames;
 use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
-use cached_names::CachedNamesAndAttachments;
+use cached_names::NameCacheContents;
 use container_listeners::ContainerListeners;
 use forward::DnsForwarder;
 use host_listeners::HostListeners;
@@ -201,8 +201,7 @@ fn start_name_cache(
 ) -> Result<NameCache> {
     let boot_id = ctx.boot_id()?.to_owned();
     let excluded_hosts = crate::ExcludedBackendHosts::new(ctx);
-    let mut state =
-        CachedNamesAndAttachments::new(ctx.host.clone(), boot_id, endpoints, excluded_hosts);
+    let mut state = NameCacheContents::new(ctx.host.clone(), boot_id, endpoints, excluded_hosts);
     state.owners = NameOwnerHistory::load(settings.state_dir.join("dns-owners"));
 
     let cache = settings.start_cache()?;

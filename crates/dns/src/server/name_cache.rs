@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, mpsc};
 
-use super::cached_names::{CachedNamesAndAttachments, read_lock, write_lock};
+use super::cached_names::{NameCacheContents, read_lock, write_lock};
 use crate::ClientQuotaKey;
 use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
@@ -49,7 +49,7 @@ const FORCE_READ: Duration = Duration::ZERO;
 const INITIAL_LOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub struct NameCache {
-    names: Arc<RwLock<CachedNamesAndAttachments>>,
+    names: Arc<RwLock<NameCacheContents>>,
     pub cache: RecordCache,
     settings: ResolvedHostOptions,
     /// When the last sync with the store began. The mutex is held during a sync.
@@ -72,7 +72,7 @@ impl NameCache {
     pub fn subscribe_to_records(
         cache: RecordCache,
         settings: ResolvedHostOptions,
-        state: CachedNamesAndAttachments,
+        state: NameCacheContents,
         bridges_changed: mpsc::Sender<()>,
     ) -> Self {
         let host = state.host.clone();
@@ -100,7 +100,7 @@ impl NameCache {
                     matches!(change, RecordChange::Network(..))
                 }
                 RecordCacheEvent::Listed => {
-                    CachedNamesAndAttachments::replace_all_records(&names_for_callback, contents);
+                    NameCacheContents::replace_all_records(&names_for_callback, contents);
                     true
                 }
                 _ => false,
@@ -135,7 +135,7 @@ impl NameCache {
         self.reload_local_attachments(FORCE_READ).await;
     }
 
-    pub fn read_lock(&self) -> RwLockReadGuard<'_, CachedNamesAndAttachments> {
+    pub fn read_lock(&self) -> RwLockReadGuard<'_, NameCacheContents> {
         read_lock(&self.names)
     }
 

@@ -10,15 +10,15 @@ use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
 
-use super::cached_names::CachedNamesAndAttachments;
-use crate::lookup_report::ClientResolvedAndRefusedNames;
+use super::cached_names::NameCacheContents;
+use crate::lookup_report::ClientLookupReport;
 use crate::outbound_policy::{build_allowed_answer_set_elements, domain_matches_query};
 use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};
 use netpipe_base::lock_ignoring_poison;
 use netpipe_exec::dns::resolv_conf;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedDestination};
 
 #[derive(Default)]
 pub(super) struct DnsQueryHistories {
@@ -43,7 +43,7 @@ struct OwnedHistory {
 impl DnsQueryHistories {
     pub(super) fn record_query(
         &self,
-        state: &CachedNamesAndAttachments,
+        state: &NameCacheContents,
         policy: &OutboundDnsPolicy,
         name: &str,
         is_refused: bool,
@@ -55,7 +55,7 @@ impl DnsQueryHistories {
 
     pub(super) fn update_client_histories(
         &self,
-        state: &CachedNamesAndAttachments,
+        state: &NameCacheContents,
         policy: &OutboundDnsPolicy,
         edit: impl Fn(&mut DnsQueryHistory),
     ) {
@@ -106,8 +106,8 @@ impl DnsQueryHistories {
     /// the histories whose addresses have gone to another container.
     pub(super) fn list_resolved_and_refused_names(
         &self,
-        state: &CachedNamesAndAttachments,
-    ) -> Vec<ClientResolvedAndRefusedNames> {
+        state: &NameCacheContents,
+    ) -> Vec<ClientLookupReport> {
         let histories = lock_ignoring_poison(&self.by_attachment);
         let mut reports = Vec::new();
         for (key, entry) in histories.iter() {
@@ -123,23 +123,20 @@ impl DnsQueryHistories {
 }
 
 impl AttachmentKey {
-    fn find_current_owner_cookie(&self, state: &CachedNamesAndAttachments) -> Option<u64> {
+    fn find_current_owner_cookie(&self, state: &NameCacheContents) -> Option<u64> {
         let names = state.names_for_tenant(Some(&self.tenant))?;
         names.netns_cookie_by_address(*self.addresses.first()?, &state.joined)
     }
 
     /// If the attachment's first address is free, returns the record of its last owner.
-    fn find_last_owner<'s>(
-        &self,
-        state: &'s CachedNamesAndAttachments,
-    ) -> Option<&'s AttachmentRecord> {
+    fn find_last_owner<'s>(&self, state: &'s NameCacheContents) -> Option<&'s AttachmentRecord> {
         let address = *self.addresses.first()?;
         state.last_owners.get(&(self.tenant.clone(), address))
     }
 
     /// Returns the outbound access lists of the addresses' most recent owner, or `None` if the
     /// attachment has no address.
-    fn find_policy(&self, state: &CachedNamesAndAttachments) -> Option<OutboundDnsPolicy> {
+    fn find_policy(&self, state: &NameCacheContents) -> Option<OutboundDnsPolicy> {
         if let Some(record) = self.find_last_owner(state) {
             return Some(OutboundDnsPolicy::for_removed_attachment(state, record));
         }
@@ -153,11 +150,7 @@ impl OwnedHistory {
         self.owner_cookie.is_some() && self.owner_cookie != cookie
     }
 
-    fn belongs_to_latest_owner(
-        &self,
-        state: &CachedNamesAndAttachments,
-        key: &AttachmentKey,
-    ) -> bool {
+    fn belongs_to_latest_owner(&self, state: &NameCacheContents, key: &AttachmentKey) -> bool {
         let last_owner = key.find_last_owner(state);
         let Some(cookie) = self.owner_cookie else {
             // Without a cookie, owners cannot be told apart, so any last or current owner counts.
@@ -179,7 +172,7 @@ fn build_allowed_answers(
     let mut entries = Vec::new();
     for ((address, name), ()) in history.resolved.iter() {
         let domains = list.domains().filter(|domain| domain_matches_query(domain, name.as_str()));
-        let answers = [ResolvedIpOrCnameTarget::Address(*address)];
+        let answers = [ResolvedDestination::Address(*address)];
         entries.extend(build_allowed_answer_set_elements(domains, &key.addresses, &answers));
     }
     entries
@@ -191,7 +184,7 @@ fn build_report(
     key: &AttachmentKey,
     history: &DnsQueryHistory,
     policy: &OutboundDnsPolicy,
-) -> ClientResolvedAndRefusedNames {
+) -> ClientLookupReport {
     let is_watched = policy.has_watch_mode_list();
     let mut refused = BTreeMap::new();
     for (name, count) in history.refused.iter() {
@@ -206,7 +199,7 @@ fn build_report(
     }
 
     let searched = history.searched.iter().map(|(name, ())| name.clone());
-    ClientResolvedAndRefusedNames {
+    ClientLookupReport {
         tenant: key.tenant.clone(),
         clients: key.addresses.clone(),
         refused,

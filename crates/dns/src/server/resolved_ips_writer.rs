@@ -170,7 +170,7 @@ mod tests {
         let entry = |client: u8, nth: usize| AllowedDnsAnswer {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
-            answer: netpipe_tenants::access::desired::ResolvedIpOrCnameTarget::Address(
+            answer: netpipe_tenants::access::desired::ResolvedDestination::Address(
                 Ipv4Addr::from(nth as u32).into(),
             ),
         };

@@ -10,15 +10,15 @@ use super::DnsServer;
 use super::forward::ClientUpstreamRoute;
 use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::outbound_policy::{
-    AttachmentWithOutboundList, build_allowed_answer_set_elements, domain_matches_query,
+    OutboundRestrictedAttachment, build_allowed_answer_set_elements, domain_matches_query,
 };
 use crate::{
-    ContainerDnsAttachments, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
-    QueryAddressesAndTransport, UpstreamResponseQuality,
+    ContainerDnsAttachments, DnsMessage, DnsQueryKind, DnsQueryOrigin, NamePolicyVerdict,
+    OutboundDnsPolicy, UpstreamResponseQuality,
 };
 use netpipe_spec::access::DomainPattern;
 use netpipe_spec::access::is_private_address;
-use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
+use netpipe_tenants::access::desired::ResolvedDestination;
 
 /// A query that netpipe cannot answer itself, and that the client's outbound access lists must
 /// allow.
@@ -93,7 +93,7 @@ impl DnsServer {
         &self,
         filtered_query: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
         // A referral is allowed even if no list has the name.
@@ -121,7 +121,7 @@ impl DnsServer {
         if is_allowed_only_by_referral {
             // The name is allowed only because an earlier answer pointed to it. Renew that
             // permission, so that a client that queries only this name can keep resolving it.
-            permissions.push(ResolvedIpOrCnameTarget::Name(filtered_query.name.clone()));
+            permissions.push(ResolvedDestination::Name(filtered_query.name.clone()));
         }
         self.allow_in_routers(&allowing_by_list, &permissions).await?;
 
@@ -144,7 +144,7 @@ impl DnsServer {
             let possible_referrals = build_allowed_answer_set_elements(
                 other_domains,
                 &attachment.clients,
-                &[ResolvedIpOrCnameTarget::Name(name.to_owned())],
+                &[ResolvedDestination::Name(name.to_owned())],
             );
             let referrals = self
                 .resolved_ips_writer
@@ -177,7 +177,7 @@ impl DnsServer {
     async fn allow_in_routers(
         &self,
         allowing: &[AllowingDomains<'_>],
-        permissions: &[ResolvedIpOrCnameTarget],
+        permissions: &[ResolvedDestination],
     ) -> Option<()> {
         for list in allowing {
             let attachment = list.attachment;
@@ -214,7 +214,7 @@ impl DnsServer {
         &self,
         filtered: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
+        client_info: DnsQueryOrigin,
     ) -> Option<Vec<u8>> {
         let mut last_failure = None;
         for route in &filtered.routes {
@@ -255,7 +255,7 @@ impl Refusal {
 }
 
 struct AllowingDomains<'p> {
-    attachment: &'p AttachmentWithOutboundList,
+    attachment: &'p OutboundRestrictedAttachment,
     /// The domains that match the name, or whose earlier answers have referred the client to it.
     domains: Vec<DomainPattern>,
     /// Whether any of `domains` is there only because an earlier answer for it pointed to the name.
@@ -282,9 +282,9 @@ impl AnswerContents {
         !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
     }
 
-    fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
-        let addresses = self.addresses.iter().copied().map(ResolvedIpOrCnameTarget::Address);
-        let names = self.targets.iter().cloned().map(ResolvedIpOrCnameTarget::Name);
+    fn list_permissions(&self) -> Vec<ResolvedDestination> {
+        let addresses = self.addresses.iter().copied().map(ResolvedDestination::Address);
+        let names = self.targets.iter().cloned().map(ResolvedDestination::Name);
         addresses.chain(names).collect()
     }
 }

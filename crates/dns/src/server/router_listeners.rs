@@ -18,8 +18,8 @@ use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
-use super::sockets::{UdpAndTcpSockets, close_unused_inherited_sockets};
+use super::serve::{DnsListenerLocation, ListenerHandle, ListenerNetns};
+use super::sockets::{DnsListenerSockets, close_unused_inherited_sockets};
 use super::{DnsServer, host_listeners::listen_failure_warning};
 use crate::netns_upstreams::ServersQueriedInsideNetns;
 use netpipe_base::{ErrorKind, Result, ResultExt as _, lock_ignoring_poison};
@@ -250,9 +250,10 @@ fn listen_on_router_gateway(
 ) -> Result<ListenerHandle> {
     let address = SocketAddr::new(gateway, DNS_PORT);
     let socket_name = stored_socket_name(netns, gateway)?;
-    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&socket_name, address))?;
+    let sockets =
+        netns.run_inside(|| DnsListenerSockets::inherit_or_bind(&socket_name, address))?;
 
-    let location = ListenerNetnsAndAddress {
+    let location = DnsListenerLocation {
         netns: ListenerNetns::Router(tenant.clone()),
         address: gateway.into(),
     };

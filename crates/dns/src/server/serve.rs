@@ -21,9 +21,9 @@ use tokio::time::timeout;
 
 use super::DnsServer;
 use super::limits::FairDatagramQueue;
-use super::sockets::UdpAndTcpSockets;
+use super::sockets::DnsListenerSockets;
 use super::upstream_query::{read_tcp_message, write_tcp_message};
-use crate::{ClientQuotaKey, MAX_EDNS_UDP_BYTES, QueryAddressesAndTransport};
+use crate::{ClientQuotaKey, DnsQueryOrigin, MAX_EDNS_UDP_BYTES};
 use netpipe_spec::TenantName;
 use netpipe_sys::fd_store::StoredFdGuard;
 
@@ -52,7 +52,7 @@ const RESET_ON_CLOSE: linger = linger { l_onoff: 1, l_linger: 0 };
 
 const ORDERLY_CLOSE: linger = linger { l_onoff: 0, l_linger: 0 };
 
-pub(super) struct ListenerNetnsAndAddress {
+pub(super) struct DnsListenerLocation {
     pub(super) netns: ListenerNetns,
     pub(super) address: IpNetwork,
 }
@@ -64,7 +64,7 @@ pub(super) enum ListenerNetns {
     Container(u64),
 }
 
-impl ListenerNetnsAndAddress {
+impl DnsListenerLocation {
     pub(super) fn tenant(&self) -> Option<&TenantName> {
         match &self.netns {
             ListenerNetns::Router(tenant) => Some(tenant),
@@ -92,16 +92,16 @@ struct UdpQuery {
 
 #[derive(Clone)]
 struct TcpClient {
-    addresses: QueryAddressesAndTransport,
+    addresses: DnsQueryOrigin,
     quota_key: ClientQuotaKey,
-    listener: Arc<ListenerNetnsAndAddress>,
+    listener: Arc<DnsListenerLocation>,
 }
 
 impl DnsServer {
     pub(super) fn spawn_listener(
         self: &Arc<Self>,
-        sockets: UdpAndTcpSockets,
-        listener: ListenerNetnsAndAddress,
+        sockets: DnsListenerSockets,
+        listener: DnsListenerLocation,
     ) -> io::Result<ListenerHandle> {
         let (udp_socket, tcp_socket, stored_fds) = sockets.into_tokio_sockets()?;
         let server = Arc::clone(self);
@@ -120,7 +120,7 @@ impl DnsServer {
     async fn serve_udp(
         self: &Arc<Self>,
         socket: Arc<UdpSocket>,
-        listener: &Arc<ListenerNetnsAndAddress>,
+        listener: &Arc<DnsListenerLocation>,
     ) {
         enlarge_receive_buffer(&socket);
 
@@ -155,7 +155,7 @@ impl DnsServer {
     fn refill_backlog(
         &self,
         socket: &UdpSocket,
-        listener: &ListenerNetnsAndAddress,
+        listener: &DnsListenerLocation,
         backlog: &mut FairDatagramQueue<UdpQuery>,
     ) -> ControlFlow<()> {
         let is_shutting_down = self.is_shutting_down.borrow();
@@ -170,7 +170,7 @@ impl DnsServer {
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        listener: &ListenerNetnsAndAddress,
+        listener: &DnsListenerLocation,
         backlog: &mut FairDatagramQueue<UdpQuery>,
     ) {
         let mut buffer = [0; MAX_EDNS_UDP_BYTES];
@@ -192,7 +192,7 @@ impl DnsServer {
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
         socket: &Arc<UdpSocket>,
-        listener: &Arc<ListenerNetnsAndAddress>,
+        listener: &Arc<DnsListenerLocation>,
         quota_key: ClientQuotaKey,
         query: UdpQuery,
     ) {
@@ -200,11 +200,8 @@ impl DnsServer {
         let server = Arc::clone(self);
         let socket = Arc::clone(socket);
         let listener = Arc::clone(listener);
-        let addresses = QueryAddressesAndTransport {
-            address: from.ip(),
-            server: listener.address,
-            by_tcp: false,
-        };
+        let addresses =
+            DnsQueryOrigin { address: from.ip(), server: listener.address, by_tcp: false };
 
         let shutdown_guard = self.new_shutdown_guard();
         tasks.spawn(async move {
@@ -218,11 +215,7 @@ impl DnsServer {
         });
     }
 
-    async fn serve_tcp(
-        self: &Arc<Self>,
-        socket: TcpListener,
-        listener: &Arc<ListenerNetnsAndAddress>,
-    ) {
+    async fn serve_tcp(self: &Arc<Self>, socket: TcpListener, listener: &Arc<DnsListenerLocation>) {
         let mut tasks = JoinSet::<()>::new();
         while !*self.is_shutting_down.borrow() {
             let accepted = await_while_reaping_tasks(&mut tasks, socket.accept()).await;
@@ -240,11 +233,8 @@ impl DnsServer {
             let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) else {
                 continue;
             };
-            let addresses = QueryAddressesAndTransport {
-                address: from.ip(),
-                server: listener.address,
-                by_tcp: true,
-            };
+            let addresses =
+                DnsQueryOrigin { address: from.ip(), server: listener.address, by_tcp: true };
 
             let shutdown_guard = self.new_shutdown_guard();
             let permit = self.connection_quota.acquire(quota_key).await;
@@ -335,7 +325,7 @@ impl DnsServer {
     /// other hosts.
     fn quota_key_if_client_allowed(
         &self,
-        listener: &ListenerNetnsAndAddress,
+        listener: &DnsListenerLocation,
         client: IpAddr,
     ) -> Option<ClientQuotaKey> {
         // A listener inside a container can be reached only from that container, so the address

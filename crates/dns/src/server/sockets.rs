@@ -18,13 +18,13 @@ use netpipe_sys::fd_store::{self, StoredFdGuard};
 /// descriptor store.
 pub(super) const SYSTEMD_FD_CLOSE_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) struct UdpAndTcpSockets {
+pub(super) struct DnsListenerSockets {
     udp: OwnedFd,
     tcp: OwnedFd,
     stored_fds: [StoredFdGuard; 2],
 }
 
-impl UdpAndTcpSockets {
+impl DnsListenerSockets {
     /// Takes over the sockets that the previous server has stored under `name`, or binds new
     /// sockets in this thread's network namespace.
     ///
@@ -100,7 +100,7 @@ mod tests {
     #[tokio::test]
     async fn an_address_that_no_link_has_is_bound() {
         let unassigned: SocketAddr = "203.0.113.77:0".parse().unwrap();
-        let (udp, tcp, _) = UdpAndTcpSockets::inherit_or_bind("gone", unassigned)
+        let (udp, tcp, _) = DnsListenerSockets::inherit_or_bind("gone", unassigned)
             .unwrap()
             .into_tokio_sockets()
             .unwrap();

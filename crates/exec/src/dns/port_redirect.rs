@@ -46,7 +46,7 @@ const CLIENTS_SET: &str = "askers";
 /// The addresses on which netpipe's DNS server listens, and each container's address paired with
 /// the server address that it queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RedirectedServerAndClientIps {
+pub struct DnsRedirectAddresses {
     pub servers: BTreeSet<IpAddr>,
     pub clients: BTreeSet<(IpAddr, IpAddr)>,
 }
@@ -56,7 +56,7 @@ pub struct DnsRedirectTable {
     _kept: StoredFdGuard,
     table: SocketOwnedTable,
     /// The addresses that this process last wrote to the table.
-    current: RedirectedServerAndClientIps,
+    current: DnsRedirectAddresses,
 }
 
 impl DnsRedirectTable {
@@ -76,12 +76,12 @@ impl DnsRedirectTable {
         Ok(Self {
             _kept: stored_fd,
             table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(error_message)?,
-            current: RedirectedServerAndClientIps::default(),
+            current: DnsRedirectAddresses::default(),
         })
     }
 
     /// Replaces the addresses in the table's sets, unless they are unchanged.
-    pub fn write_addresses(&mut self, desired: RedirectedServerAndClientIps) -> Result<()> {
+    pub fn write_addresses(&mut self, desired: DnsRedirectAddresses) -> Result<()> {
         if desired == self.current {
             return Ok(());
         }

@@ -38,50 +38,53 @@ pub struct FabricBackup {
     /// The credentials of the external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<EtcdCredentials>,
     /// The store's keys and values, sorted by key.
-    pub pairs: Vec<(TextOrBytes, TextOrBytes)>,
+    pub pairs: Vec<(BackupByteString, BackupByteString)>,
 }
 
 /// A store key or value. netpipe's records are text, but `netpipe kv put` can store any bytes.
 #[derive(Serialize)]
 #[serde(untagged)]
-pub enum TextOrBytes {
+pub enum BackupByteString {
     Text(String),
     Other(Vec<u8>),
 }
 
 /// The derived code for an untagged enum would first buffer each byte as a value of 32 bytes.
-impl<'de> Deserialize<'de> for TextOrBytes {
+impl<'de> Deserialize<'de> for BackupByteString {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TextOrBytesVisitor)
+        deserializer.deserialize_any(BackupByteStringVisitor)
     }
 }
 
-struct TextOrBytesVisitor;
+struct BackupByteStringVisitor;
 
-impl<'de> serde::de::Visitor<'de> for TextOrBytesVisitor {
-    type Value = TextOrBytes;
+impl<'de> serde::de::Visitor<'de> for BackupByteStringVisitor {
+    type Value = BackupByteString;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a text or a list of bytes")
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<TextOrBytes, E> {
-        Ok(TextOrBytes::Text(text.to_owned()))
+    fn visit_str<E>(self, text: &str) -> Result<BackupByteString, E> {
+        Ok(BackupByteString::Text(text.to_owned()))
     }
 
-    fn visit_seq<A: serde::de::SeqAccess<'de>>(self, bytes: A) -> Result<TextOrBytes, A::Error> {
+    fn visit_seq<A: serde::de::SeqAccess<'de>>(
+        self,
+        bytes: A,
+    ) -> Result<BackupByteString, A::Error> {
         Vec::deserialize(serde::de::value::SeqAccessDeserializer::new(bytes))
-            .map(TextOrBytes::Other)
+            .map(BackupByteString::Other)
     }
 }
 
-impl From<Vec<u8>> for TextOrBytes {
+impl From<Vec<u8>> for BackupByteString {
     fn from(bytes: Vec<u8>) -> Self {
         String::from_utf8(bytes).map_or_else(|error| Self::Other(error.into_bytes()), Self::Text)
     }
 }
 
-impl AsRef<[u8]> for TextOrBytes {
+impl AsRef<[u8]> for BackupByteString {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Text(text) => text.as_bytes(),
@@ -225,8 +228,8 @@ mod tests {
     #[test]
     fn bytes_that_are_no_text_are_kept() {
         for bytes in [&b"text"[..], b"", b"\xff\x00"] {
-            let json = serde_json::to_vec(&TextOrBytes::from(bytes.to_vec())).unwrap();
-            assert_eq!(serde_json::from_slice::<TextOrBytes>(&json).unwrap().as_ref(), bytes);
+            let json = serde_json::to_vec(&BackupByteString::from(bytes.to_vec())).unwrap();
+            assert_eq!(serde_json::from_slice::<BackupByteString>(&json).unwrap().as_ref(), bytes);
         }
     }
 }

@@ -29,7 +29,7 @@ use crate::admin::{self, FabricAdminClient};
 use crate::backup::daily::DailyBackupScheduler;
 use crate::locate_store::MovedStoreAddressPoller;
 use crate::member_process::{self, MemberProcess};
-use crate::membership_check::RemovalAndCaPoller;
+use crate::membership_check::FabricMembershipPoller;
 use crate::underlay::VtepPublisher;
 use crate::{controller_process, listener};
 use netpipe_base::{Error, Result};
@@ -102,7 +102,7 @@ struct Controller {
     store_locator: MovedStoreAddressPoller,
     daily_backups: DailyBackupScheduler,
     /// Asks the managers whether this host was removed or the CA was replaced.
-    removal_poller: RemovalAndCaPoller,
+    removal_poller: FabricMembershipPoller,
     /// Finds out which hosts this one can reach when NAT is involved.
     nat_prober: nat_reachability::NatPeerProber,
     acting_manager: acting_manager::ActingManager,
@@ -132,7 +132,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     // Start from the hosts that were saved on disk, because the store may be unreachable.
     let hosts = mesh::read_saved_mesh(&state_dir).map_or_default(|mesh| mesh.hosts);
     let mut controller = Controller {
-        removal_poller: RemovalAndCaPoller::start(state_dir.clone()),
+        removal_poller: FabricMembershipPoller::start(state_dir.clone()),
         options: options.clone(),
         state_dir,
         etcd: None,

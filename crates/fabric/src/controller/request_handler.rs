@@ -13,8 +13,8 @@ use crate::ca::{self, CaRotationHistory, FabricCa};
 use crate::etcd_credentials::EtcdCredentials;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::{
-    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinCommitOrRollback, JoinHello,
-    JoinOffer, JoinRequest, JoinResponse, RemovalOrCaChangeReply,
+    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinCommitDecision, JoinHello,
+    JoinOffer, JoinRequest, JoinResponse, MembershipCheckReply,
 };
 use crate::tls;
 use crate::transport_switch::trial;
@@ -193,7 +193,7 @@ impl ControlRequestHandler {
     ) -> Result<()> {
         let caller = require_caller_key(channel)?;
         if let Some(removal) = self.find_removal(&caller) {
-            return respond(channel, Ok(RemovalOrCaChangeReply::Removed(removal)));
+            return respond(channel, Ok(MembershipCheckReply::Removed(removal)));
         }
 
         // Extend the deadline, so that waiting for the store does not count against the caller.
@@ -218,14 +218,14 @@ impl ControlRequestHandler {
         membership: &FabricMembership,
         caller: PublicKey,
         caller_ca: HexBytes32,
-    ) -> Result<RemovalOrCaChangeReply> {
+    ) -> Result<MembershipCheckReply> {
         let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
         // A host without the CA's key cannot issue a certificate, so it has nothing to offer.
         let Some(authority) = ca.signer()? else {
-            return Ok(RemovalOrCaChangeReply::Unchanged);
+            return Ok(MembershipCheckReply::Unchanged);
         };
         if !ca.is_successor_of(caller_ca) {
-            return Ok(RemovalOrCaChangeReply::Unchanged);
+            return Ok(MembershipCheckReply::Unchanged);
         }
 
         let certificate = authority.issue_host_certificate(&caller)?;
@@ -237,7 +237,7 @@ impl ControlRequestHandler {
         if !may_receive_key {
             ca.key = None;
         }
-        Ok(RemovalOrCaChangeReply::CaRotated { ca, certificate })
+        Ok(MembershipCheckReply::CaRotated { ca, certificate })
     }
 
     fn is_manager_in_store(
@@ -400,10 +400,10 @@ impl ManagerSession {
 
         // If neither a commit nor a rollback arrives, keep the host enrolled, because it may have
         // joined. A host that has not joined can repeat the join with the same key.
-        let decision: JoinCommitOrRollback = channel.receive()?;
+        let decision: JoinCommitDecision = channel.receive()?;
         match decision {
-            JoinCommitOrRollback::Done => Ok(()),
-            JoinCommitOrRollback::Undo => {
+            JoinCommitDecision::Done => Ok(()),
+            JoinCommitDecision::Undo => {
                 let outcome = self.admin.roll_back_admission(&joining_host, &admission.undo_log);
                 respond(channel, outcome)
             }

@@ -25,7 +25,7 @@ use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_plan::NetnsSide;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode};
@@ -240,7 +240,7 @@ pub fn find_probe_segment(
         }
         // A NIC that is about to move into the container is probed while the host still has it.
         AttachPoint::Nic(LinkKind::Phys, link) => Some(ProbeSegment::of_link(link.clone())),
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => find_on_bridge(link)?,
+        AttachPoint::Bridge(RequestedBridge::Existing(link)) => find_on_bridge(link)?,
         AttachPoint::Ovs(bridge) => match &bridge.link {
             Some(link) => find_on_bridge(link)?,
             None => None,

@@ -13,7 +13,7 @@ use netpipe_spec::{NetworkSpec, StoreId, VlanId};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortRow};
-use netpipe_sys::segment_probe::ProbeLinkAndVlanTag;
+use netpipe_sys::segment_probe::ProbeEgress;
 
 /// Returns the segment of a bridge or NIC in `vlan`, if it may have machines without a record.
 pub fn find_segment_to_probe(
@@ -90,8 +90,8 @@ pub(super) struct VlanOutlet {
 }
 
 impl VlanOutlet {
-    pub(super) fn as_probe_egress(&self, segment: &ProbeSegment) -> ProbeLinkAndVlanTag<'_> {
-        ProbeLinkAndVlanTag {
+    pub(super) fn as_probe_egress(&self, segment: &ProbeSegment) -> ProbeEgress<'_> {
+        ProbeEgress {
             link: &self.link,
             tag: self.tag,
             protocol: segment.vlan.map_or_default(|(_, protocol)| protocol),
@@ -116,7 +116,7 @@ pub(super) fn list_vlan_outlets(ctx: &Context, segment: &ProbeSegment) -> Result
     let bridge = LiveBridge::read(ctx, &segment.link.name).unwrap_or_default();
     let mut outlets = Vec::new();
     for port in &bridge.ports {
-        let ProbeLinkAndVlanTag { link, tag, .. } = bridge.probe_egress(port, vlan);
+        let ProbeEgress { link, tag, .. } = bridge.probe_egress(port, vlan);
         if port.may_forward()
             && port.carries_vlan(vlan)
             && may_lead_to_unrecorded_hosts(ctx, link, store)

@@ -13,7 +13,7 @@ use netpipe_base::Result;
 use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_spec::{IfName, Mac, VlanId};
-use netpipe_sys::segment_probe::ProbeLinkAndVlanTag;
+use netpipe_sys::segment_probe::ProbeEgress;
 use netpipe_sys::{arp_probe, process};
 
 /// Returns the MAC that replies for `ip`. Nobody is asked if only containers are in the VLAN of this
@@ -57,7 +57,7 @@ pub fn find_machine_with_address(
         let ports = list_ovs_ports_in_vlan(ctx, link, vlan)?.unwrap_or_default();
         let mut owners = ports.iter().map(OvsPortOwner::from_port);
         if owners.any(|owner| !matches!(owner, OvsPortOwner::Attachment(..))) {
-            egresses.push(ProbeLinkAndVlanTag { link, tag: vlan, protocol });
+            egresses.push(ProbeEgress { link, tag: vlan, protocol });
         }
     }
     if egresses.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 
-use super::mtu::{self, BridgeAndPortMtus};
+use super::mtu::{self, BridgeMtuSnapshot};
 use super::option_differences::{
     describe_differences_from_request, difference, omits_recorded_option,
 };
@@ -402,7 +402,7 @@ fn dry_run_attachment_mtu_changes(
     after: &RecordedBridgeConfig,
     old_mtu: u32,
 ) -> Result<Vec<String>> {
-    let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)? else {
+    let Some(mut bridge_mtus) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(Vec::new());
     };
 

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::linux_bridge::{self, LinuxBridge, default_mac};
-use super::mtu::{self, BridgeAndPortMtus};
+use super::mtu::{self, BridgeMtuSnapshot};
 use super::{
     DesiredBridgeConfig, addresses, bridge_record, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans, vlan_filtering,
@@ -197,7 +197,7 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
     // inherited the new value from its ports, the kernel would not treat it as explicitly set.
     if config.mtu.is_some()
         && !port::bridge_has_nic_addresses(ctx, name)?
-        && let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)?
+        && let Some(mut bridge_mtus) = BridgeMtuSnapshot::read(ctx, name)?
     {
         bridge_mtus.configured_mtu = config.mtu;
         steps.extend(mtu::plan_bridge_mtu(
@@ -342,7 +342,7 @@ fn find_smallest_remaining_port_mtu(
     name: &IfName,
     removed_ports: &[IfName],
 ) -> Result<u32> {
-    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, name)? else {
+    let Some(bridge_mtus) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(DEFAULT_MTU);
     };
     let remaining_ports = bridge_mtus

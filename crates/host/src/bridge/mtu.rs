@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 
 use super::bridge_record;
 use super::linux_bridge::{self, is_created_by_netpipe};
-pub(crate) use super::mtu_limits::BridgeAndPortMtus;
+pub(crate) use super::mtu_limits::BridgeMtuSnapshot;
 pub(super) use super::mtu_refit::check_attachment_accepts_mtu;
 use netpipe_base::{Error, NsenterPrefix, Result, command};
 use netpipe_context::messages::steps_to_shell_commands;
@@ -23,7 +23,7 @@ use netpipe_plan::mtu::tunnel::{fit_tunnel_port, tunnel_to_limit};
 use netpipe_plan::mtu::{MtuLimits, MtuSubject, choose_mtus, requested_mtu, resize_record};
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::tunnel::converge_all_links_steps;
-use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
+use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, IfName};
@@ -39,7 +39,7 @@ pub(crate) fn update_bridge_and_port_mtus(
     bridge: &IfName,
     old_limit: u32,
 ) -> Result<()> {
-    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
+    let Some(bridge_mtus) = BridgeMtuSnapshot::read(ctx, bridge)? else {
         return Ok(());
     };
     // Resize the ports first, because the bridge's own MTU may be taken from its smallest port.
@@ -69,7 +69,7 @@ pub(super) fn change_cards<T>(
 /// Fails if one of `nics` would lower the MTU of a bridge that must keep it, or if the host's
 /// addresses are on a NIC that the bridge cannot match.
 fn check_new_cards(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> {
-    let Some(bridge) = BridgeAndPortMtus::read(ctx, name)? else {
+    let Some(bridge) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(());
     };
     let netlink = &mut ctx.open_host_netlink()?;
@@ -107,7 +107,7 @@ pub(super) fn refit_ports_after<T>(
     change: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let read_mtus = || {
-        let bridge_mtus = BridgeAndPortMtus::read(ctx, bridge).ok()??;
+        let bridge_mtus = BridgeMtuSnapshot::read(ctx, bridge).ok()??;
         let has_own_ports = bridge_mtus.ports.iter().any(links::has_owner_mark);
         has_own_ports.then(|| bridge_mtus.to_limits().default_mtus())
     };
@@ -150,7 +150,7 @@ fn update_tunnel_port_mtu(ctx: &Context, limits: &MtuLimits, name: &IfName) -> R
     run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
-impl BridgeAndPortMtus {
+impl BridgeMtuSnapshot {
     fn is_own_linux_bridge(&self) -> bool {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
@@ -237,7 +237,7 @@ impl BridgeAndPortMtus {
             let mtus = limits.router_link_mtus(network_mtus.get(&name).copied());
 
             steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtus.port, port.mtu));
-            let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
+            let router = RouterStepNetns::Router(names::router_netns_name(&tenant, store));
             let router_end_mtu = NetnsConfigObject::Mtu(name, mtus.link);
             steps.push(router.wrap_step(RouterStep::Add(router_end_mtu)));
         }
@@ -280,7 +280,7 @@ impl BridgeAndPortMtus {
 /// Returns the MTU that a new attachment to the bridge gets without `--mtu`, or `None` if the
 /// bridge does not exist.
 pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
-    Ok(BridgeAndPortMtus::read(ctx, bridge)?
+    Ok(BridgeMtuSnapshot::read(ctx, bridge)?
         .map(|bridge_mtus| bridge_mtus.to_limits().default_mtus().link))
 }
 
@@ -341,7 +341,7 @@ pub(crate) fn check_mtu_allows_ipv6(
 pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
     let Some(bridge_mtus) =
-        BridgeAndPortMtus::read(ctx, bridge)?.filter(BridgeAndPortMtus::is_own_linux_bridge)
+        BridgeMtuSnapshot::read(ctx, bridge)?.filter(BridgeMtuSnapshot::is_own_linux_bridge)
     else {
         return Ok(());
     };

@@ -9,7 +9,7 @@ use crate::ovs_port_owner::is_netpipe_bridge;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_exec::mtu_pin;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::ovs::{compute_tunnel_mtu, may_be_internal_port};
 use netpipe_plan::mtu::tunnel::tunnel_to_limit;
 use netpipe_plan::mtu::{BridgeMtuControl, DEFAULT_MTU, MtuLimits, TunnelMtuLimit};
@@ -21,7 +21,7 @@ use netpipe_sys::ovsdb;
 
 /// The inputs that determine the MTUs on a bridge. A dry run edits the public fields to simulate a
 /// change.
-pub struct BridgeAndPortMtus {
+pub struct BridgeMtuSnapshot {
     pub(super) name: IfName,
     pub(super) link: Link,
     /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
@@ -34,7 +34,7 @@ pub struct BridgeAndPortMtus {
     control: BridgeMtuControl,
 }
 
-impl BridgeAndPortMtus {
+impl BridgeMtuSnapshot {
     pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
         // Each change of a bridge's tunnels or cards reads it here.
         ctx.bridge_mtu_limits.borrow_mut().clear();
@@ -302,17 +302,17 @@ pub fn read_for_new_link(
     attach_point: &AttachPoint,
 ) -> Result<MtuLimits> {
     let bridge = match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => {
+        AttachPoint::Bridge(RequestedBridge::Existing(link)) => {
             let ports = list_ports(netlink, link)?;
             probe_segment::note_bridge_ports(ctx, link, &ports)?;
-            Some(BridgeAndPortMtus::from_links(ctx, link, ports)?)
+            Some(BridgeMtuSnapshot::from_links(ctx, link, ports)?)
         }
         AttachPoint::Ovs(switch) if switch.row.is_some() => {
             let is_own = switch.row.as_ref().is_some_and(is_netpipe_bridge);
             if is_own && switch.mtu == Some(DEFAULT_MTU) {
                 None
             } else {
-                BridgeAndPortMtus::read_in_db(ctx, &switch.name, Some(&switch.db))?
+                BridgeMtuSnapshot::read_in_db(ctx, &switch.name, Some(&switch.db))?
             }
         }
         _ => None,
@@ -330,7 +330,7 @@ pub fn read_for_recreated_link(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
 ) -> Result<MtuLimits> {
-    let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = attach_point else {
+    let AttachPoint::Bridge(RequestedBridge::Existing(link)) = attach_point else {
         return read_for_new_link(ctx, netlink, attach_point);
     };
     read_once_per_command(ctx, netlink, link)
@@ -353,7 +353,7 @@ pub(super) fn read_once_per_command(
         probe_segment::note_bridge_ports(ctx, link, &ports)?;
     }
     let tunnels = list_readable_tunnels(ctx, link)?;
-    let limits = BridgeAndPortMtus::from_links_and_tunnels(ctx, link, ports, tunnels)?
+    let limits = BridgeMtuSnapshot::from_links_and_tunnels(ctx, link, ports, tunnels)?
         .to_limits_for_one_link();
     ctx.bridge_mtu_limits.borrow_mut().insert(key, limits.clone());
     Ok(limits)

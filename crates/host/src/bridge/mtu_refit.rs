@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::mtu_limits::{self, BridgeAndPortMtus};
+use super::mtu_limits::{self, BridgeMtuSnapshot};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::AttachPoint;
@@ -38,7 +38,7 @@ impl BridgeMtuFit {
         if !record.kind.has_host_end() {
             return Ok(None);
         }
-        let bridge = BridgeAndPortMtus::read_in_db(ctx, &record.link, record.ovs_db.as_ref())?;
+        let bridge = BridgeMtuSnapshot::read_in_db(ctx, &record.link, record.ovs_db.as_ref())?;
         bridge.map(|bridge| Self::new(ctx, &bridge)).transpose()
     }
 
@@ -52,7 +52,7 @@ impl BridgeMtuFit {
             return Ok(None);
         };
         let ports = mtu_limits::list_ports(netlink, &link)?;
-        Self::new(ctx, &BridgeAndPortMtus::from_links(ctx, &link, ports)?).map(Some)
+        Self::new(ctx, &BridgeMtuSnapshot::from_links(ctx, &link, ports)?).map(Some)
     }
 
     /// Returns what [`Self::refit`] does, for a caller that has no other attachment to compare. The cost
@@ -84,11 +84,11 @@ impl BridgeMtuFit {
 
         let mut ports = mtu_limits::sample_ports(ctx, netlink, &link)?;
         ports.extend(plugged_port);
-        let bridge = BridgeAndPortMtus::from_links_and_records(ctx, &link, ports)?;
+        let bridge = BridgeMtuSnapshot::from_links_and_records(ctx, &link, ports)?;
         Ok(Self::new(ctx, &bridge)?.refit(record))
     }
 
-    fn new(ctx: &Context, bridge: &BridgeAndPortMtus) -> Result<Self> {
+    fn new(ctx: &Context, bridge: &BridgeMtuSnapshot) -> Result<Self> {
         Ok(Self {
             limits: bridge.to_limits_for_one_link(),
             is_held_down: bridge.is_held_down(ctx)?,
@@ -152,10 +152,10 @@ pub fn read_limits_if_port_may_resize(
     }
 
     let bridge = if let AttachPoint::Ovs(switch) = attach_point {
-        BridgeAndPortMtus::read_in_db(ctx, &switch.name, Some(&switch.db))?
+        BridgeMtuSnapshot::read_in_db(ctx, &switch.name, Some(&switch.db))?
     } else {
         let ports = mtu_limits::sample_ports(ctx, netlink, link)?;
-        Some(BridgeAndPortMtus::from_links(ctx, link, ports)?)
+        Some(BridgeMtuSnapshot::from_links(ctx, link, ports)?)
     };
     Ok(match bridge {
         Some(bridge) if bridge.is_held_down(ctx)? => Some(bridge.to_limits_for_one_link()),
@@ -178,7 +178,7 @@ pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>>
         let ports = ports_by_master.remove(&link.index).unwrap_or_default();
         if may_be_held_down(link, &ports) {
             let ports = ports.into_iter().cloned().collect();
-            bridges.push(BridgeAndPortMtus::from_links(ctx, link, ports)?);
+            bridges.push(BridgeMtuSnapshot::from_links(ctx, link, ports)?);
         }
     }
     // The switch's own objects report that it does not answer.
@@ -197,7 +197,7 @@ pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>>
 }
 
 /// Reads the Open vSwitch bridges that netpipe's ports may hold down.
-fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<BridgeAndPortMtus>> {
+fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<BridgeMtuSnapshot>> {
     if !host_links.iter().any(may_be_internal_port) || !ctx.has_ovs() {
         return Ok(Vec::new());
     }
@@ -212,7 +212,7 @@ fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<Bridg
         if let Some(link) = links_by_name.get(&row.name)
             && may_be_held_down(link, &ports)
         {
-            switches.extend(BridgeAndPortMtus::read(ctx, &row.name.parse()?)?);
+            switches.extend(BridgeMtuSnapshot::read(ctx, &row.name.parse()?)?);
         }
     }
     Ok(switches)
@@ -226,7 +226,7 @@ fn may_be_held_down(bridge: &Link, ports: &[&Link]) -> bool {
 /// Gives the tunnel's link an MTU that does not resize its Linux bridge, if the kernel allows that.
 pub(crate) fn fit_tunnel_to_bridge(
     ctx: &Context,
-    bridge: &BridgeAndPortMtus,
+    bridge: &BridgeMtuSnapshot,
     record: &mut TunnelRecord,
 ) -> Result<()> {
     let mut limits = bridge.to_limits();
@@ -270,11 +270,11 @@ fn is_routed_through_dev(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
 pub(crate) fn read_bridge_of_tunnel(
     ctx: &Context,
     record: &TunnelRecord,
-) -> Result<Option<BridgeAndPortMtus>> {
+) -> Result<Option<BridgeMtuSnapshot>> {
     let Some(name) = record.bridge.as_ref().filter(|_| !record.ovs) else {
         return Ok(None);
     };
-    let mut bridge = BridgeAndPortMtus::read(ctx, name)?;
+    let mut bridge = BridgeMtuSnapshot::read(ctx, name)?;
     if let Some(bridge) = &mut bridge {
         bridge.tunnels.retain(|tunnel| tunnel.name != record.name);
     }
@@ -299,7 +299,7 @@ pub(crate) fn describe_narrow_tunnel_port(
         return Ok(None);
     }
 
-    let bridge = BridgeAndPortMtus::from_links(ctx, &link, ports)?;
+    let bridge = BridgeMtuSnapshot::from_links(ctx, &link, ports)?;
     let mut fitted = record.clone();
     fit_tunnel_to_bridge(ctx, &bridge, &mut fitted)?;
     let is_cause = fitted.port_mtu() > record.port_mtu() && bridge.is_held_down(ctx)?;

@@ -16,7 +16,7 @@ use crate::ovs_port_owner::is_netpipe_bridge;
 use netpipe_base::{Error, Result, ResultExt as _, command, file};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::ovs::{OvsBridge, may_be_internal_port};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
@@ -195,8 +195,8 @@ fn find_wait_or_free_name(ctx: &Context, name: &IfName) -> Result<Option<Awaited
 /// Notes who owns the links of `attach_point`. Fails if using it would create an awaited link.
 pub fn admit_attach_point(ctx: &Context, attach_point: &AttachPoint) -> Result<()> {
     match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => check_may_create(ctx, name),
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => note_link(ctx, link),
+        AttachPoint::Bridge(RequestedBridge::Missing(name)) => check_may_create(ctx, name),
+        AttachPoint::Bridge(RequestedBridge::Existing(link)) => note_link(ctx, link),
         AttachPoint::Ovs(bridge) => admit_ovs_bridge(ctx, bridge),
         AttachPoint::OnNic(nic) => vlan_links::admit_vlans(ctx, nic),
         AttachPoint::Nic(..)

@@ -9,11 +9,11 @@ use super::host_paths::added_vlans::{self, AddedVlans};
 use super::{bridge_record, host_paths, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
-use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
+use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
@@ -57,7 +57,7 @@ pub fn plan_enable(
 fn check_no_port_cut_off(
     bridge: &Link,
     ports: &[Link],
-    memberships: &[BridgePortWithVlans],
+    memberships: &[PortVlanMembership],
 ) -> Result<()> {
     // A port's PVID is the VLAN in which its untagged frames arrive. Untagged traffic keeps working
     // if it both arrives in the bridge's default VLAN and leaves that VLAN without a tag.
@@ -115,7 +115,7 @@ pub(crate) fn list_vlans_needed_by_host(netlink: &mut NetlinkSocket) -> Result<V
     Ok(ids.chain([VlanId::DEFAULT]).collect())
 }
 
-pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePortWithVlans>> {
+pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<PortVlanMembership>> {
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 
@@ -161,9 +161,9 @@ fn check_can_enable_with(
     guard_host: impl FnOnce(&mut NetlinkSocket, &IfName) -> Result<()>,
 ) -> Result<()> {
     let bridge = match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) => bridge,
+        AttachPoint::Bridge(RequestedBridge::Existing(bridge)) => bridge,
         // netpipe is about to create the bridge, so it has no ports that could be cut off.
-        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => return Ok(()),
+        AttachPoint::Bridge(RequestedBridge::Missing(_)) => return Ok(()),
         other if has_filtering_option => {
             let kind = other.kind();
             return Err(Error::usage(format!(
@@ -201,7 +201,7 @@ pub fn is_enabled_only_for_attachments(
     request: &AttachRequest,
     attach_point: &AttachPoint,
 ) -> Result<bool> {
-    let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = attach_point else {
+    let AttachPoint::Bridge(RequestedBridge::Existing(link)) = attach_point else {
         return Ok(false);
     };
     if request.port_vlan().is_none() || linux_bridge::is_created_by_netpipe(link) {
@@ -217,7 +217,7 @@ pub fn is_enabled_only_for_attachments(
 /// Returns whether any port of the bridge, except those of the `detached` attachments, has VLANs
 /// other than the default and `ignored_tags`.
 fn has_non_default_vlans(
-    memberships: Vec<BridgePortWithVlans>,
+    memberships: Vec<PortVlanMembership>,
     bridge: &Link,
     detached: &[AttachmentRecord],
     ignored_tags: &VlanSet,

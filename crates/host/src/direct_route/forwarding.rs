@@ -62,21 +62,21 @@ pub struct ForwardingPlanner<'a> {
 
 /// The parts of a direct route that determine which forwarding sysctls it needs.
 #[derive(Clone, Copy)]
-pub struct RouteUplinkAndSavedSysctls<'a> {
+pub struct RouteForwardingInputs<'a> {
     /// The name of the route's outgoing interface.
     pub uplink: &'a str,
     /// The values that the sysctls had before the first direct route was added.
     pub saved: &'a [Sysctl],
 }
 
-impl<'a> RouteUplinkAndSavedSysctls<'a> {
+impl<'a> RouteForwardingInputs<'a> {
     pub fn new(uplink: &'a str, saved: &'a [Sysctl]) -> Self {
         Self { uplink, saved }
     }
 }
 
 impl ForwardingPlanner<'_> {
-    pub fn plan_enable(&self, route: RouteUplinkAndSavedSysctls<'_>) -> Vec<Step> {
+    pub fn plan_enable(&self, route: RouteForwardingInputs<'_>) -> Vec<Step> {
         if self.forwards_on_all_links() {
             return Vec::new();
         }
@@ -95,7 +95,7 @@ impl ForwardingPlanner<'_> {
     /// is `plan_enable` for a single link, and never touches the global sysctl.
     pub fn plan_enable_on_link(
         &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
+        route: RouteForwardingInputs<'_>,
         link: &str,
     ) -> Option<Step> {
         if self.forwards_on_all_links() {
@@ -169,8 +169,8 @@ impl ForwardingPlanner<'_> {
     ///   the first route.
     pub fn plan_disable(
         &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
-        remaining_routes: &[RouteUplinkAndSavedSysctls<'_>],
+        route: RouteForwardingInputs<'_>,
+        remaining_routes: &[RouteForwardingInputs<'_>],
     ) -> Vec<Step> {
         let saved = route.saved;
         if self.saved_global_sysctl(saved) == SavedGlobalSysctl::TurnedOnByNetpipe {
@@ -196,8 +196,8 @@ impl ForwardingPlanner<'_> {
 
     fn links_no_longer_needed<'s>(
         &'s self,
-        route: RouteUplinkAndSavedSysctls<'s>,
-        remaining_routes: &[RouteUplinkAndSavedSysctls<'s>],
+        route: RouteForwardingInputs<'s>,
+        remaining_routes: &[RouteForwardingInputs<'s>],
     ) -> BTreeSet<&'s str> {
         let mut names = self.links_that_must_forward(route);
         // With the last route, include every netpipe link: a link may have lost its address or become
@@ -312,10 +312,7 @@ impl ForwardingPlanner<'_> {
 
     /// Lists the per-link forwarding sysctls that a route needs, each with whether it was off
     /// before the first direct route. None counts as off while the global sysctl is on.
-    pub fn required_link_sysctls(
-        &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
-    ) -> Vec<(String, bool)> {
+    pub fn required_link_sysctls(&self, route: RouteForwardingInputs<'_>) -> Vec<(String, bool)> {
         let was_off =
             |name| !self.is_enabled_globally() && !self.was_enabled_on_link(route.saved, name);
         self.links_that_must_forward(route)
@@ -333,9 +330,9 @@ impl ForwardingPlanner<'_> {
     ///   that.
     fn links_that_must_forward<'s>(
         &'s self,
-        route: RouteUplinkAndSavedSysctls<'s>,
+        route: RouteForwardingInputs<'s>,
     ) -> BTreeSet<&'s str> {
-        let RouteUplinkAndSavedSysctls { uplink, saved } = route;
+        let RouteForwardingInputs { uplink, saved } = route;
         let includes_foreign_links =
             !self.is_enabled_globally() && self.are_saved_values_current(saved);
 
@@ -492,8 +489,8 @@ mod tests {
     use super::*;
     use netpipe_spec::OWNER_MARK_PREFIX;
 
-    const ROUTE_VIA_ETH0: RouteUplinkAndSavedSysctls<'_> =
-        RouteUplinkAndSavedSysctls { uplink: "eth0", saved: &[] };
+    const ROUTE_VIA_ETH0: RouteForwardingInputs<'_> =
+        RouteForwardingInputs { uplink: "eth0", saved: &[] };
 
     /// Runs `plan` on a host with two NICs and a bridge, and formats the planned sysctls. All
     /// sysctls are 0, except those whose keys end with an entry of `enabled`. The first argument
@@ -554,8 +551,8 @@ mod tests {
     fn forwarding_stays_for_whoever_else_needs_it() {
         let saved = [("eth0", "0"), ("eth1", "0"), ("br0", "1"), (DEFAULT_CONF_INTERFACE, "0")];
         let saved = saved.map(|(name, value)| Sysctl::new(link_sysctl_key(false, name), value));
-        let route_via = |uplink| RouteUplinkAndSavedSysctls::new(uplink, &saved);
-        let plan_disable = |enabled: &[&str], others: &[RouteUplinkAndSavedSysctls<'_>]| {
+        let route_via = |uplink| RouteForwardingInputs::new(uplink, &saved);
+        let plan_disable = |enabled: &[&str], others: &[RouteForwardingInputs<'_>]| {
             format_planned_sysctls((false, true), enabled, |planner| {
                 planner.plan_disable(route_via("eth0"), others)
             })

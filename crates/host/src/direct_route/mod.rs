@@ -13,11 +13,11 @@ mod preconditions;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use forwarding::RouteUplinkAndSavedSysctls;
+use forwarding::RouteForwardingInputs;
 use ipnetwork::IpNetwork;
 use preconditions::HostRoutingSnapshot;
 
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_port_route_or_tunnel};
+use crate::lifecycle::{self, HostLifecycleRecord, install_port_route_or_tunnel};
 use crate::lifecycle_plan::{self, PlannedRecovery};
 use crate::nat_undo::NatUndoState;
 use netpipe_base::{Error, Result, command};
@@ -168,7 +168,7 @@ fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Resul
     let dev = snapshot.egress_dev(record)?;
     let mut steps = snapshot
         .forwarding_planner(record.subnet)
-        .plan_enable(RouteUplinkAndSavedSysctls::new(dev.as_str(), &record.saved));
+        .plan_enable(RouteForwardingInputs::new(dev.as_str(), &record.saved));
 
     if record.firewall {
         let missing = firewall::missing_route_accept_rules(RuleSubnet::new(record.subnet)?)?;
@@ -208,7 +208,7 @@ fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
         if !lifecycle::is_record_active_in_this_boot(ctx, &record)? {
             continue;
         }
-        let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
+        let route = RouteForwardingInputs::new(record.dev.as_str(), &record.saved);
         let step =
             snapshot.forwarding_planner(record.subnet).plan_enable_on_link(route, link.as_str());
         run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
@@ -323,13 +323,13 @@ fn plan_disable_on_uplinks(
         remaining_routes.iter().map(|route| current_uplink(route, snapshot)).collect();
     let mut remaining_with_uplinks = Vec::new();
     for (route, uplink) in remaining_routes.iter().zip(&remaining_uplinks) {
-        remaining_with_uplinks.push(RouteUplinkAndSavedSysctls::new(uplink.as_str(), &route.saved));
+        remaining_with_uplinks.push(RouteForwardingInputs::new(uplink.as_str(), &route.saved));
     }
 
     let planner = snapshot.forwarding_planner(removed.subnet);
     let plan_disable_on = |uplink: &IfName| {
         planner.plan_disable(
-            RouteUplinkAndSavedSysctls::new(uplink.as_str(), &removed.saved),
+            RouteForwardingInputs::new(uplink.as_str(), &removed.saved),
             &remaining_with_uplinks,
         )
     };
@@ -348,7 +348,7 @@ fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRec
     ctx.registry()?.get_record(&keys::direct_route_key(&ctx.host, subnet))
 }
 
-impl RecordedPortRouteOrTunnel for DirectRouteRecord {
+impl HostLifecycleRecord for DirectRouteRecord {
     const REMOVED_MESSAGE: &'static str = "removed";
 
     fn lifecycle(&self) -> RecordLifecycle {
@@ -427,7 +427,7 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
         sysctls.extend(
             snapshot
                 .forwarding_planner(route.subnet)
-                .required_link_sysctls(RouteUplinkAndSavedSysctls::new(dev.as_str(), &route.saved)),
+                .required_link_sysctls(RouteForwardingInputs::new(dev.as_str(), &route.saved)),
         );
     }
     Ok(sysctls)

@@ -23,7 +23,7 @@ use netpipe_registry::port::DirectRouteRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::PortProtocol;
 use netpipe_sys::firewall::{
-    AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
+    AllowRuleScope, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
     SimulatedFlow,
 };
 use netpipe_sys::link::{self, Link};
@@ -309,10 +309,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         for (bridge, address) in local_endpoints {
             let flow = SimulatedFlow {
                 description: describe("from"),
-                scope: AllowRuleLinksAndSubnets {
-                    source: Some(subnet),
-                    ..AllowRuleLinksAndSubnets::default()
-                },
+                scope: AllowRuleScope { source: Some(subnet), ..AllowRuleScope::default() },
                 // netpipe itself accepts this flow if the iptables FORWARD policy is DROP.
                 gets_rule: true,
                 ..SimulatedFlow::new_routed(
@@ -428,10 +425,10 @@ pub fn build_reverse_flow(
         output: flow.input,
         source: flow.destination,
         destination: flow.source,
-        scope: AllowRuleLinksAndSubnets {
+        scope: AllowRuleScope {
             output: flow.scope.input,
             destination: flow.scope.source,
-            ..AllowRuleLinksAndSubnets::default()
+            ..AllowRuleScope::default()
         },
         ..flow
     }

@@ -6,7 +6,7 @@ use netpipe_base::Result;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{FabricTransport, TunnelEncapParams};
 use netpipe_sys::firewall::{
-    AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, FlowProtocol, SimulatedFlow,
+    AllowRuleScope, FilterHook, FirewallBlockerAdvice, FlowProtocol, SimulatedFlow,
 };
 
 use super::{FirewallBlockerCollector, build_reverse_flow, sample_external_address};
@@ -20,7 +20,7 @@ struct TunnelFarEnd {
     /// How a warning refers to the far end, such as "the hosts on `eth0`".
     description: String,
     /// What a suggested rule should match on: the sender's address, or the interface.
-    scope: AllowRuleLinksAndSubnets,
+    scope: AllowRuleScope,
 }
 
 /// The traffic between this host and one other host of its fabric.
@@ -38,9 +38,9 @@ impl FabricPath {
     fn inbound_flow(&self, name: &str, service: FlowProtocol) -> SimulatedFlow {
         SimulatedFlow {
             // Do not restrict the rule's destination, because this host's address may change.
-            scope: AllowRuleLinksAndSubnets {
+            scope: AllowRuleScope {
                 source: self.has_fixed_address.then(|| self.peer.into()),
-                ..AllowRuleLinksAndSubnets::default()
+                ..AllowRuleScope::default()
             },
             ..SimulatedFlow::new_to_host(
                 self.describe(name, "from"),
@@ -112,10 +112,7 @@ impl FirewallBlockerCollector<'_> {
                 address: peer,
                 link: route_link,
                 description: peer.to_string(),
-                scope: AllowRuleLinksAndSubnets {
-                    source: Some(peer.into()),
-                    ..AllowRuleLinksAndSubnets::default()
-                },
+                scope: AllowRuleScope { source: Some(peer.into()), ..AllowRuleScope::default() },
             }));
         }
 
@@ -126,10 +123,7 @@ impl FirewallBlockerCollector<'_> {
         Ok(Some(TunnelFarEnd {
             address: sample_external_address(peer.is_ipv6()),
             description: format!("the hosts on `{link}`"),
-            scope: AllowRuleLinksAndSubnets {
-                input: Some(link.clone()),
-                ..AllowRuleLinksAndSubnets::default()
-            },
+            scope: AllowRuleScope { input: Some(link.clone()), ..AllowRuleScope::default() },
             link,
         }))
     }

@@ -16,7 +16,7 @@ use netpipe_plan::router::{allocation, renumber};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_registry::vlan_user::VlanUser;
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
@@ -126,8 +126,8 @@ impl Merge<'_> {
         let mut merged_networks = decode_networks(self.stored);
         // The destination also remembers which tenant numbers it has handed out.
         let tenant_numbers = match self.stored.get_key_value(&keys::tenant_numbers_key()) {
-            Some((key, value)) => decode::<UsedOrRetiredTenantNumbers>(key, value)?,
-            None => UsedOrRetiredTenantNumbers::default(),
+            Some((key, value)) => decode::<TakenTenantNumbers>(key, value)?,
+            None => TakenTenantNumbers::default(),
         };
 
         self.find_shared_vlans(&host_networks, &merged_networks);
@@ -312,7 +312,7 @@ fn merge_network_into_list(
     networks: &mut NamedNetworkRecords,
     name: &NetworkName,
     mut record: NetworkRecord,
-    tenant_numbers: &UsedOrRetiredTenantNumbers,
+    tenant_numbers: &TakenTenantNumbers,
     destination: &str,
 ) -> Result<Option<u16>> {
     if let Some((_, existing)) = networks.iter_mut().find(|(other, _)| other == name) {

@@ -28,7 +28,7 @@ pub fn lock_and_change_peers_or_vlans(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
-    plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
+    plan_change: impl FnOnce(&TunnelRecord) -> Result<TunnelAmendment>,
 ) -> Result<TunnelAddOutcome> {
     // The bridge may be missing, as after a reboot. Recreate it before the locks are taken, because
     // that takes the bridge's lock itself.
@@ -106,7 +106,7 @@ impl PhasedSteps {
 }
 
 /// A validated change to the peers, VLANs or MTU of a tunnel.
-pub struct PeerAndVlanChange {
+pub struct TunnelAmendment {
     /// The record as it is stored now.
     stored: TunnelRecord,
     /// The state against which removals are planned. It starts as a copy of `stored`. To remove a
@@ -117,7 +117,7 @@ pub struct PeerAndVlanChange {
     warnings: Vec<String>,
 }
 
-impl PeerAndVlanChange {
+impl TunnelAmendment {
     /// Validates the change from `before` to `after`, and lowers the new MTU if it no longer fits
     /// the path to the peers.
     pub fn new(ctx: &Context, before: &TunnelRecord, mut after: TunnelRecord) -> Result<Self> {
@@ -313,7 +313,7 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
             let mut after = record.clone();
             after.mtu = as_bridge_port.mtu;
             after.asked_mtu = as_bridge_port.asked_mtu;
-            PeerAndVlanChange::new(ctx, record, after)
+            TunnelAmendment::new(ctx, record, after)
         })?;
         port_mtu::lower_attachment_mtus(ctx, &as_bridge_port);
     }

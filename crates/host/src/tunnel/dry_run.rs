@@ -4,7 +4,7 @@
 //! the work of a killed command. A dry run may do neither. It lists those steps, and plans the
 //! tunnel as if they had run.
 
-use super::amend::{self, PeerAndVlanChange};
+use super::amend::{self, TunnelAmendment};
 use super::{
     ExistingTunnelPolicy, ValidatedRequest, cannot_add_tunnel_error_prefix,
     cannot_remove_tunnel_error_prefix, draft, find, mtu, normalise_and_validate, reconcile,
@@ -100,7 +100,7 @@ fn plan_extension(
 ) -> Result<Vec<Step>> {
     draft::check_matches_request(record, spec)?;
     let mut after = amend::with_requested_peers_and_vlans(record, spec);
-    let change = PeerAndVlanChange::new(ctx, record, after.clone())?;
+    let change = TunnelAmendment::new(ctx, record, after.clone())?;
     if planned_bridge.is_none() {
         return change.plan_steps(ctx);
     }

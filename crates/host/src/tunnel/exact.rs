@@ -13,7 +13,7 @@ use super::{
     ExistingTunnelPolicy, TunnelAddOutcome, ValidatedRequest, draft, has_named_options,
     link_changes, normalise_and_validate, port_mtu, reconcile, transition,
 };
-use crate::bridge::mtu::BridgeAndPortMtus;
+use crate::bridge::mtu::BridgeMtuSnapshot;
 use crate::bridge::{self, repair};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{NsenterPrefix, Result};
@@ -46,7 +46,7 @@ impl CheckedTunnelUpdate {
 
         // Add the MTU changes of the bridges and their ports, as if the tunnel had already changed.
         for bridge in transition::list_bridges_with_mtu_change(before, after) {
-            let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
+            let Some(mut bridge_mtus) = BridgeMtuSnapshot::read(ctx, bridge)? else {
                 continue;
             };
             // Replace the tunnel in the bridge's list with its new version, or leave it out if it

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::draft::{self, TunnelDraft};
 use super::footprint::Footprint;
 use super::{ExistingTunnelPolicy, cannot_add_tunnel_error_prefix, hosts, normalise_and_validate};
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
+use crate::lifecycle::{self, HostLifecycleRecord as _, WriteFirewallGuardsFn};
 use crate::{bridge, tunnel_firewall};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;

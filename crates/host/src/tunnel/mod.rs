@@ -40,7 +40,7 @@ pub use reconcile::{find_awaited_bridge, find_drift, is_local_address_missing, i
 pub use unrecorded::{adopt_unrecorded, delete_own_unrecorded_tunnel, list_unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
+use crate::lifecycle::{self, HostLifecycleRecord as _, WriteFirewallGuardsFn};
 use crate::tunnel_firewall;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::messages::with_error_context;
@@ -145,7 +145,7 @@ fn lock_and_add(
     if let Some(record) = existing_record {
         draft::check_matches_request(&record, spec)?;
         let after = amend::with_requested_peers_and_vlans(&record, spec);
-        let amendment = amend::PeerAndVlanChange::new(ctx, &record, after)?;
+        let amendment = amend::TunnelAmendment::new(ctx, &record, after)?;
         return amendment.apply(ctx, write_guards);
     }
 

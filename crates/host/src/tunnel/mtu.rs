@@ -4,7 +4,7 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::bridge::mtu::{BridgeAndPortMtus, check_mtu_allows_ipv6};
+use crate::bridge::mtu::{BridgeMtuSnapshot, check_mtu_allows_ipv6};
 use crate::bridge::{addresses, mtu_limits, mtu_refit};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
@@ -49,7 +49,7 @@ pub(super) fn choose_for_new_tunnel(
     let max_mtu = max_unfragmented_mtu(record, underlay_interface.mtu);
     let requested_mtu = requested_mtu.map(|mtu| mtu.0);
     let bridge = mtu_refit::read_bridge_of_tunnel(ctx, record)?;
-    let limits = bridge.as_ref().map_or_default(BridgeAndPortMtus::to_limits);
+    let limits = bridge.as_ref().map_or_default(BridgeMtuSnapshot::to_limits);
     if let Some(name) = &record.bridge {
         mtu_limits::reject_wide_port(&limits, name, requested_mtu)?;
     }
@@ -95,7 +95,7 @@ pub(super) fn choose_for_new_tunnel(
 /// Fails if the tunnel's link cannot be as wide as a bridge that must keep its MTU.
 fn reject_narrow_link(
     ctx: &Context,
-    bridge: &BridgeAndPortMtus,
+    bridge: &BridgeMtuSnapshot,
     record: &TunnelRecord,
 ) -> Result<()> {
     if !tunnel_to_limit(record).is_rigid {
@@ -153,7 +153,7 @@ pub(super) fn choose_again_if_links_missing(
     };
 
     let bridge = mtu_refit::read_bridge_of_tunnel(ctx, record)?;
-    let limits = bridge.as_ref().map_or_default(BridgeAndPortMtus::to_limits);
+    let limits = bridge.as_ref().map_or_default(BridgeMtuSnapshot::to_limits);
     let resized = TunnelRecord {
         mtu: choose_tunnel_mtu(&limits, record, path.mtu, None),
         asked_mtu: None,

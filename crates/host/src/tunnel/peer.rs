@@ -9,7 +9,7 @@
 
 use std::net::IpAddr;
 
-use super::amend::{self, PeerAndVlanChange};
+use super::amend::{self, TunnelAmendment};
 use super::{ovs_tunnel, transition};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result, command};
@@ -55,7 +55,7 @@ pub fn add(
                 after.add_remote(address);
             }
             after.add_hosts(&peer.host);
-            PeerAndVlanChange::new(ctx, record, after)
+            TunnelAmendment::new(ctx, record, after)
         })?;
 
         super::hosts::note_or_warn(ctx);
@@ -131,7 +131,7 @@ fn remove_additional_peer(
         if record.is_waiting() && after.hosts.is_empty() {
             return Err(cannot_remove_remote_error(name));
         }
-        let mut change = PeerAndVlanChange::new(ctx, record, after)?;
+        let mut change = TunnelAmendment::new(ctx, record, after)?;
         // Someone has added this peer by hand, so only the kernel has it. The change removes the
         // peers that `outdated` has and `after` lacks, so list it there.
         if is_live && !is_recorded {

@@ -1,7 +1,7 @@
 //! Adjusts the MTU of the containers on a bridge when a tunnel joins or leaves it.
 //! Otherwise the tunnel would drop their larger packets, so pings would work while downloads hang.
 
-use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
+use crate::bridge::mtu::{BridgeMtuSnapshot, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_plan::mtu::resize_record;
@@ -73,8 +73,8 @@ fn list_attachments_to_lower(
     ctx: &Context,
     tunnel: &TunnelRecord,
     bridge: &IfName,
-) -> Result<Option<(BridgeAndPortMtus, ResizedAttachments)>> {
-    let Some(bridge_mtus) = BridgeAndPortMtus::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+) -> Result<Option<(BridgeMtuSnapshot, ResizedAttachments)>> {
+    let Some(bridge_mtus) = BridgeMtuSnapshot::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
     else {
         return Ok(None);
     };
@@ -111,7 +111,7 @@ pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
 
 /// Recomputes the MTU of the ports of `bridge` that have the MTU of `tunnel`.
 fn raise_mtus_on_bridge(ctx: &Context, tunnel: &TunnelRecord, bridge: &IfName) -> Result<()> {
-    let Some(bridge_mtus) = BridgeAndPortMtus::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+    let Some(bridge_mtus) = BridgeMtuSnapshot::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
     else {
         return Ok(());
     };

@@ -10,7 +10,7 @@ use super::{ExistingTunnelPolicy, key_conflict, list_unrecorded, lock_bridge_if_
 use crate::address_drift;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::bridge::{host_paths, ovs_bridge, vlan_filtering};
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
+use crate::lifecycle::{self, HostLifecycleRecord};
 use crate::loop_detection::LoopCheck;
 use crate::ownership::{self, AwaitedLink};
 use crate::tunnel_firewall;
@@ -239,7 +239,7 @@ fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is not an address of this host")
 }
 
-impl RecordedPortRouteOrTunnel for TunnelRecord {
+impl HostLifecycleRecord for TunnelRecord {
     const REMOVED_MESSAGE: &'static str = "removed, to finish an interrupted command";
     const REUSES_RECORD_AFTER_REBOOT: bool = true;
 

@@ -21,7 +21,7 @@ pub use ports::{have_ports_their_vlans, replace_vlans_of_ports};
 
 use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
 use crate::bridge::{LinuxBridge, bridge_record, linux_bridge, ovs_bridge};
-use crate::tunnel::amend::{self, PeerAndVlanChange};
+use crate::tunnel::amend::{self, TunnelAmendment};
 use netpipe_base::{Error, ErrorKind, NsenterPrefix, Result, command};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::{Context, links};
@@ -33,7 +33,7 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId, VlanSet};
-use netpipe_sys::bridge_vlan::BridgePortWithVlans;
+use netpipe_sys::bridge_vlan::PortVlanMembership;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
@@ -163,10 +163,10 @@ fn plan_tunnel_change(
     ctx: &Context,
     record: &TunnelRecord,
     compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
-) -> Result<PeerAndVlanChange> {
+) -> Result<TunnelAmendment> {
     let EditReplacement { to_undo, new } = compute_edits(&record.vlans)?;
     let after = TunnelRecord { vlans: new, ..record.clone() };
-    let mut change = PeerAndVlanChange::new(ctx, record, after)?;
+    let mut change = TunnelAmendment::new(ctx, record, after)?;
     // Removals are planned against `outdated`, so this also removes requested VLANs that were never
     // recorded.
     change.outdated.vlans = to_undo;
@@ -502,7 +502,7 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
 #[derive(Debug)]
 pub struct VlanListEntry {
     pub bridge: Link,
-    pub member: BridgePortWithVlans,
+    pub member: PortVlanMembership,
     pub attachment: Option<AttachmentRecord>,
 }
 

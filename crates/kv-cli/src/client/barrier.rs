@@ -13,7 +13,7 @@ use super::key_changes::{ExactlyOnceWriteStore, KeyRangeWatcher};
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::LeaseSession;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use super::value_format::os_string_into_bytes;
 use netpipe_base::ErrorKind;
 use netpipe_store::types::prefix_range_end;
@@ -66,7 +66,7 @@ Example:
 }
 
 impl BarrierSubcommand {
-    pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Close { name } => close_gate(store, os_string_into_bytes(name), printer),
             Self::Open { name } => open_gate(store, &os_string_into_bytes(name), printer),
@@ -82,7 +82,7 @@ impl BarrierSubcommand {
     }
 }
 
-fn close_gate(store: LocalOrRemoteStore, key: Vec<u8>, printer: ResponsePrinter<'_>) -> Result<()> {
+fn close_gate(store: KvCommandStore, key: Vec<u8>, printer: ResponsePrinter<'_>) -> Result<()> {
     let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
     let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
     if !kv.txn(&close)?.succeeded {
@@ -91,7 +91,7 @@ fn close_gate(store: LocalOrRemoteStore, key: Vec<u8>, printer: ResponsePrinter<
     print_barrier_state("closed", printer)
 }
 
-fn open_gate(store: LocalOrRemoteStore, key: &[u8], printer: ResponsePrinter<'_>) -> Result<()> {
+fn open_gate(store: KvCommandStore, key: &[u8], printer: ResponsePrinter<'_>) -> Result<()> {
     let kv = ExactlyOnceWriteStore::from_store(store, key)?.kv;
     let was_closed = kv.delete(key)?;
     if !was_closed {
@@ -100,11 +100,7 @@ fn open_gate(store: LocalOrRemoteStore, key: &[u8], printer: ResponsePrinter<'_>
     print_barrier_state("open", printer)
 }
 
-fn wait_for_gate(
-    store: LocalOrRemoteStore,
-    key: &[u8],
-    printer: ResponsePrinter<'_>,
-) -> Result<()> {
+fn wait_for_gate(store: KvCommandStore, key: &[u8], printer: ResponsePrinter<'_>) -> Result<()> {
     let store = ExactlyOnceWriteStore::from_store(store, key)?;
     loop {
         let response = store.kv.range(&RangeRequest::for_key(key.to_vec()))?;

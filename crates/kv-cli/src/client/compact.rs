@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::prelude::*;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 
 /// Delete the history of keys before a revision
 ///
@@ -21,7 +21,7 @@ pub struct CompactArgs {
 }
 
 impl CompactArgs {
-    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: &KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self { revision, physical } = self;
         let response = store.compact(pb::CompactionRequest { revision, physical })?;
         printer.print(&SuccessMessage::new(

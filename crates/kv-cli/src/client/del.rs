@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use super::value_format::KeyRangeArgs;
 
 /// Delete a key, or the keys of a range
@@ -33,7 +33,7 @@ impl KvDelArgs {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv }
     }
 
-    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: &KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         printer.print(&store.delete(self.into_request())?)
     }
 }

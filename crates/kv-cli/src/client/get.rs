@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 
 use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use super::value_format::KeyRangeArgs;
 use netpipe_store::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
@@ -128,7 +128,7 @@ impl KvGetArgs {
         })
     }
 
-    pub fn run(self, store: &LocalOrRemoteStore, mut printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: &KvCommandStore, mut printer: ResponsePrinter<'_>) -> Result<()> {
         printer.value_only = self.print_value_only;
         let response = store.range(self.to_request()?)?;
         if self.count_only && printer.is_simple_format() {

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
-use super::store::{LocalOrRemoteStore, server_required_error};
+use super::store::{KvCommandStore, server_required_error};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::watch::{WatchWaker, WatchableKv as _};
 use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, StoreLocation};
@@ -89,10 +89,10 @@ pub struct ExactlyOnceWriteStore {
 }
 
 impl ExactlyOnceWriteStore {
-    pub fn from_store(store: LocalOrRemoteStore, name: &[u8]) -> Result<Self> {
+    pub fn from_store(store: KvCommandStore, name: &[u8]) -> Result<Self> {
         let (kv, server): (Arc<dyn Kv>, _) = match store {
-            LocalOrRemoteStore::Local(kv) => (Arc::new(*kv), None),
-            LocalOrRemoteStore::Remote(server) => {
+            KvCommandStore::Local(kv) => (Arc::new(*kv), None),
+            KvCommandStore::Remote(server) => {
                 let kv = Arc::new(
                     EtcdKv::open(server.client_config())?
                         .with_marker_key([WRITE_MARKER_PREFIX, name].concat()),

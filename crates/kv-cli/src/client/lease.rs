@@ -9,7 +9,7 @@ use clap::Subcommand;
 use super::json::{self, header_to_json};
 use super::lease_deadlines::read_time_since_boot;
 use super::prelude::*;
-use super::store::{LocalOrRemoteStore, StoreReadOrWriteMode};
+use super::store::{KvCommandStore, KvStoreAccessMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -69,14 +69,14 @@ Example:
 }
 
 impl LeaseSubcommand {
-    pub fn required_open_mode(&self) -> StoreReadOrWriteMode {
+    pub fn required_open_mode(&self) -> KvStoreAccessMode {
         match self {
-            Self::TimeToLive { .. } | Self::List => StoreReadOrWriteMode::Read,
-            _ => StoreReadOrWriteMode::Write,
+            Self::TimeToLive { .. } | Self::List => KvStoreAccessMode::Read,
+            _ => KvStoreAccessMode::Write,
         }
     }
 
-    pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Grant { ttl } => {
                 // The id 0 lets the server choose one.

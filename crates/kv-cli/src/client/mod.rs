@@ -67,7 +67,7 @@ use print::ResponsePrinter;
 use remote::KvServerConnector;
 pub use service::ServiceSubcommand;
 pub use service_list::{TenantServiceListOutput, TenantServiceLister};
-use store::{LocalOrRemoteStore, StoreReadOrWriteMode};
+use store::{KvCommandStore, KvStoreAccessMode};
 
 mod prelude {
     pub(super) use super::json::{OrderedJson, header_revision, json_object, json_with_header};
@@ -191,16 +191,14 @@ impl KvClientCommand {
             reject_kv_prefix_option(global)?;
         }
 
-        let open_store = |mode| LocalOrRemoteStore::open(connect, global, mode);
+        let open_store = |mode| KvCommandStore::open(connect, global, mode);
         let require_server = |name| KvServerConnector::from_options(connect, global, name);
         match self {
-            Self::Get(command) => command.run(&open_store(StoreReadOrWriteMode::Read)?, printer),
-            Self::Put(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Del(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Txn(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Compact(command) => {
-                command.run(&open_store(StoreReadOrWriteMode::Write)?, printer)
-            }
+            Self::Get(command) => command.run(&open_store(KvStoreAccessMode::Read)?, printer),
+            Self::Put(command) => command.run(&open_store(KvStoreAccessMode::Write)?, printer),
+            Self::Del(command) => command.run(&open_store(KvStoreAccessMode::Write)?, printer),
+            Self::Txn(command) => command.run(&open_store(KvStoreAccessMode::Write)?, printer),
+            Self::Compact(command) => command.run(&open_store(KvStoreAccessMode::Write)?, printer),
             Self::Lease(command) => {
                 let store = open_store(command.required_open_mode())?;
                 command.run(store, printer)
@@ -214,10 +212,8 @@ impl KvClientCommand {
             Self::Elect(command) => {
                 require_server("elect")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Queue(command) => command.run(open_store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Barrier(command) => {
-                command.run(open_store(StoreReadOrWriteMode::Write)?, printer)
-            }
+            Self::Queue(command) => command.run(open_store(KvStoreAccessMode::Write)?, printer),
+            Self::Barrier(command) => command.run(open_store(KvStoreAccessMode::Write)?, printer),
             Self::Status(command) => command.run(require_server("status")?, printer),
             Self::Discovery(command) => command.run(require_server("discovery")?, printer),
             Self::Service(command) => {

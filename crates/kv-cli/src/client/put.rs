@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use super::value_format::{os_string_into_bytes, parse_lease_id};
 use netpipe_base::file;
 
@@ -65,7 +65,7 @@ impl KvPutArgs {
         })
     }
 
-    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: &KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let response = store.put(self.into_request(read_value_from_stdin)?)?;
         printer.print(&response)
     }

@@ -12,7 +12,7 @@ use super::json::kv_to_netpipe_json;
 use super::key_changes::ExactlyOnceWriteStore;
 use super::prelude::*;
 use super::put::read_value_from_stdin;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use super::value_format::os_string_into_bytes;
 use netpipe_base::since_epoch;
 use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
@@ -79,7 +79,7 @@ fn all_entries_range_request(name: &[u8]) -> RangeRequest {
 }
 
 impl QueueSubcommand {
-    pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let (Self::Push { name, .. } | Self::Pop(QueuePopArgs { name, .. }) | Self::Len { name }) =
             &self;
         let name = os_string_into_bytes(name.clone());

@@ -161,7 +161,7 @@ async fn revoke_permission(
     printer.print(&SuccessMessage::new(header, text, json))
 }
 
-pub struct RoleWithPermissions {
+pub struct RoleGetOutput {
     name: String,
     response: pb::AuthRoleGetResponse,
 }
@@ -169,10 +169,10 @@ pub struct RoleWithPermissions {
 pub async fn fetch_with_permissions(
     remote: &KvServerConnection,
     name: String,
-) -> Result<RoleWithPermissions> {
+) -> Result<RoleGetOutput> {
     let request = pb::AuthRoleGetRequest { role: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.role_get(request)))?;
-    Ok(RoleWithPermissions { name, response })
+    Ok(RoleGetOutput { name, response })
 }
 
 fn key_range_to_json(key: &[u8], end: &[u8]) -> OrderedJson {
@@ -185,7 +185,7 @@ fn permission_to_json(permission: &Permission) -> OrderedJson {
         .with_fields(key_range_to_json(&permission.key, &permission.range_end))
 }
 
-impl RoleWithPermissions {
+impl RoleGetOutput {
     fn write_permission_section(&self, output: &mut OutputBuffer, title: &str, kind: Type) {
         output.push_line(title);
         // The role `root` may do everything without having any permission stored, so it is shown
@@ -215,7 +215,7 @@ fn format_permission_range(permission: &Permission) -> String {
     line
 }
 
-impl PrintableResponse for RoleWithPermissions {
+impl PrintableResponse for RoleGetOutput {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("Role {}", self.name));
         self.write_permission_section(output, "KV Read:", Type::Read);

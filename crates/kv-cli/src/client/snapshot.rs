@@ -16,7 +16,7 @@ use netpipe_base::create_private_dir;
 use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 #[cfg(feature = "cluster")]
 use netpipe_console::output::ConsolePrinter;
-use netpipe_store::bolt::{self, BoltReader, BucketNameOrKeyValue, SnapshotChecksumVerifier};
+use netpipe_store::bolt::{self, BoltReader, BoltScanItem, SnapshotChecksumVerifier};
 
 /// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
@@ -199,11 +199,11 @@ impl SnapshotFileStatus {
         let mut is_history = false;
         database.for_each_row(&mut |row| {
             match row {
-                BucketNameOrKeyValue::Bucket(name) => {
+                BoltScanItem::Bucket(name) => {
                     is_history = name == b"key";
                     hash = update_crc32c(hash, name);
                 }
-                BucketNameOrKeyValue::Pair(key, value) => {
+                BoltScanItem::Pair(key, value) => {
                     keys += 1;
                     hash = update_crc32c(update_crc32c(hash, key), value);
                     // In etcd's bucket `key`, each key is a revision: the 8-byte main revision,

@@ -1,6 +1,6 @@
 //! Lets a `netpipe kv` subcommand work on keys without caring whether there is a server.
 //!
-//! `LocalOrRemoteStore` takes etcd's requests, and returns etcd's responses. It either sends them
+//! `KvCommandStore` takes etcd's requests, and returns etcd's responses. It either sends them
 //! to a server, or runs them on the embedded store's file.
 
 use super::connect::KvConnectionArgs;
@@ -12,13 +12,13 @@ use netpipe_store::local::LocalKv;
 use netpipe_store::proto_convert::revision_to_header;
 use netpipe_store::{Kv, Op, OpResponse, Txn};
 
-pub enum LocalOrRemoteStore {
+pub enum KvCommandStore {
     Local(Box<LocalKv>),
     Remote(Box<KvServerConnector>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreReadOrWriteMode {
+pub enum KvStoreAccessMode {
     Read,
     Write,
 }
@@ -45,13 +45,13 @@ macro_rules! call_local_or_remote {
     };
 }
 
-impl LocalOrRemoteStore {
+impl KvCommandStore {
     /// Opens the server that the options or the host's settings select, or else this host's
     /// embedded store.
     pub fn open(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
-        mode: StoreReadOrWriteMode,
+        mode: KvStoreAccessMode,
     ) -> Result<Self> {
         if let Some(client_config) = options.resolve_client_config(global)? {
             let server = KvServerConnector::new(client_config, options.command_timeout)?;
@@ -60,8 +60,8 @@ impl LocalOrRemoteStore {
 
         let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
         let store = match mode {
-            StoreReadOrWriteMode::Read => LocalKv::open_read_only(&state_dir),
-            StoreReadOrWriteMode::Write => {
+            KvStoreAccessMode::Read => LocalKv::open_read_only(&state_dir),
+            KvStoreAccessMode::Write => {
                 recover_host_records(global)?;
                 LocalKv::open(&state_dir)?
             }

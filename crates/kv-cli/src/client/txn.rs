@@ -14,7 +14,7 @@ use super::del::KvDelArgs;
 use super::get::KvGetArgs;
 use super::prelude::*;
 use super::put::KvPutArgs;
-use super::store::LocalOrRemoteStore;
+use super::store::KvCommandStore;
 use netpipe_spec::escape_and_truncate;
 use netpipe_spec::options::format_clap_error;
 use netpipe_store::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -47,7 +47,7 @@ pub struct KvTxnArgs {
 }
 
 impl KvTxnArgs {
-    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+    pub fn run(self, store: &KvCommandStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let mut input = io::stdin().lock().take(MAX_INPUT_BYTES);
         let prompt = |text: &str| {
             if self.interactive {

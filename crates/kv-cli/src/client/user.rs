@@ -230,16 +230,16 @@ async fn fetch_and_print_user(
         role_details = Some(roles);
     }
 
-    printer.print(&UserWithRoles { name, response, role_details })
+    printer.print(&UserGetOutput { name, response, role_details })
 }
 
-struct UserWithRoles {
+struct UserGetOutput {
     name: String,
     response: pb::AuthUserGetResponse,
-    role_details: Option<Vec<role::RoleWithPermissions>>,
+    role_details: Option<Vec<role::RoleGetOutput>>,
 }
 
-impl PrintableResponse for UserWithRoles {
+impl PrintableResponse for UserGetOutput {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("User: {}", self.name));
         if let Some(roles) = &self.role_details {

@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use netpipe_kv_server::state_machine::{
-    self, AppliedLogIdAndMembership, QuotaAndAuthConfig, StateMachine,
+    self, AppliedLogPosition, StateMachine, StateMachineConfig,
 };
-use netpipe_kv_server::tls::{ReloadingTls, TlsPathsAndPolicy};
+use netpipe_kv_server::tls::{ReloadingTls, TlsEndpointConfig};
 use netpipe_store::RangeRequest;
-use netpipe_store::bolt::{BoltReader, BoltWriter, BucketNameOrKeyValue};
+use netpipe_store::bolt::{BoltReader, BoltScanItem, BoltWriter};
 use netpipe_store::proto::mvccpb::KeyValue;
 use prost::Message as _;
 use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
@@ -73,8 +73,8 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
     let mut buckets: Vec<(Vec<u8>, BucketRows)> = Vec::new();
     BoltReader::open(path)?.for_each_row(&mut |row| {
         match row {
-            BucketNameOrKeyValue::Bucket(name) => buckets.push((name.into(), BucketRows::new())),
-            BucketNameOrKeyValue::Pair(key, value) => {
+            BoltScanItem::Bucket(name) => buckets.push((name.into(), BucketRows::new())),
+            BoltScanItem::Pair(key, value) => {
                 let (_, rows) = buckets.last_mut().unwrap();
                 rows.insert(key.into(), value.into());
             }
@@ -207,12 +207,12 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
     let result = state_machine::restore_from_snapshot(
         &BoltReader::open(file.path())?,
         path,
-        &AppliedLogIdAndMembership::default(),
+        &AppliedLogPosition::default(),
     );
     assert_eq!(state_machine::has_state_file(path), result.is_ok());
     let revision = result?;
 
-    let member = StateMachine::open(path, &QuotaAndAuthConfig::default()).unwrap();
+    let member = StateMachine::open(path, &StateMachineConfig::default()).unwrap();
     assert_eq!(member.revision(), revision);
     // A zero byte as both key and range end selects all keys.
     let response =
@@ -288,12 +288,12 @@ fn generate_cert_with_common_name(
 
 /// Writes a certificate and its key. Returns TLS settings that accept only the common name
 /// `allowed`.
-fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
-    let files = TlsPathsAndPolicy {
+fn write_tls_files(directory: &Path, allowed: &str) -> TlsEndpointConfig {
+    let files = TlsEndpointConfig {
         cert: directory.join("cert.pem"),
         key: directory.join("key.pem"),
         allowed_cn: vec![allowed.into()],
-        ..TlsPathsAndPolicy::default()
+        ..TlsEndpointConfig::default()
     };
 
     let certificate = CertificateParams::default().self_signed(&fixed_ed25519_key()).unwrap();

@@ -19,7 +19,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
 use netpipe_kv_server::config::MemberTlsConfig;
 use netpipe_kv_server::proxy::{self, ProxyConfig, ProxyRegistrar};
-use netpipe_kv_server::tls::TlsVersionsAndCiphers;
+use netpipe_kv_server::tls::TlsHandshakePolicy;
 use netpipe_sys::boot;
 
 /// Run a proxy that forwards requests from a local address to the members of a store
@@ -213,7 +213,7 @@ impl KvProxyArgs {
                 .with_hint("specify members with --endpoints")
         })?;
         let tls = self.tls_config();
-        let tls_policy = TlsVersionsAndCiphers::new(
+        let tls_policy = TlsHandshakePolicy::new(
             &self.tls_min_version,
             &self.tls_max_version,
             &self.listen_cipher_suites,

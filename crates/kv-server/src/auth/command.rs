@@ -130,7 +130,7 @@ pub enum AuthCommand {
 
 /// The result of a successful `AuthCommand`: any token issued, and the database rows to write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct IssuedTokenAndAuthRowUpdates {
+pub struct AuthCommandEffects {
     /// The token issued by [`AuthCommand::Authenticate`]; `None` for other commands.
     pub token: Option<String>,
     /// The database rows to write, in the same transaction as the applied log index. Empty if

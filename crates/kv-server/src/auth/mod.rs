@@ -38,9 +38,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 pub use check::LeaseKeysLookup;
-pub use command::{
-    AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, PermissionType, UserIdentity,
-};
+pub use command::{AuthCommand, AuthCommandEffects, Permission, PermissionType, UserIdentity};
 pub use credentials::RequestCredentials;
 pub use jwt::JwtTokenProvider;
 pub use password::DEFAULT_BCRYPT_COST;
@@ -138,7 +136,7 @@ impl AuthStore {
         index: u64,
         identity: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    ) -> EtcdResult<AuthCommandEffects> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let result = state.apply(index, identity, command)?;
         let enabled = state.enabled();

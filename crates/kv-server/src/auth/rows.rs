@@ -30,7 +30,7 @@ impl AuthState {
             .collect()
     }
 
-    /// Loads the rows from [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`].
+    /// Loads the rows from [`AuthState::to_rows`] or [`super::AuthCommandEffects::rows`].
     /// Without rows, returns the state of a new store.
     pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
     where

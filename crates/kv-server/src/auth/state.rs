@@ -6,9 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::command::{
-    AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, PermissionType, UserIdentity,
-};
+use super::command::{AuthCommand, AuthCommandEffects, Permission, PermissionType, UserIdentity};
 use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
@@ -70,8 +68,7 @@ impl Default for AuthState {
     }
 }
 
-const NO_CHANGE: IssuedTokenAndAuthRowUpdates =
-    IssuedTokenAndAuthRowUpdates { token: None, rows: Vec::new() };
+const NO_CHANGE: AuthCommandEffects = AuthCommandEffects { token: None, rows: Vec::new() };
 
 #[derive(Default)]
 struct ChangedNames<'a> {
@@ -85,7 +82,7 @@ impl AuthState {
         index: u64,
         identity: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    ) -> EtcdResult<AuthCommandEffects> {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(identity)?;
         }
@@ -114,7 +111,7 @@ impl AuthState {
 
     /// Turns authentication on, which requires a user `root` with the role `root`. Unlike
     /// `disable`, leaves the auth revision as it is.
-    fn enable(&mut self) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn enable(&mut self) -> EtcdResult<AuthCommandEffects> {
         if self.enabled {
             return Ok(NO_CHANGE);
         }
@@ -126,13 +123,13 @@ impl AuthState {
         }
 
         self.enabled = true;
-        Ok(IssuedTokenAndAuthRowUpdates {
+        Ok(AuthCommandEffects {
             rows: vec![rows::encode_enabled_and_revision_row(self)],
             token: None,
         })
     }
 
-    fn disable(&mut self) -> IssuedTokenAndAuthRowUpdates {
+    fn disable(&mut self) -> AuthCommandEffects {
         if !self.enabled {
             return NO_CHANGE;
         }
@@ -150,13 +147,13 @@ impl AuthState {
         name: &str,
         prefix: &str,
         index: u64,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    ) -> EtcdResult<AuthCommandEffects> {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
 
         match self.users.get(name) {
-            Some(user) if !user.no_password => Ok(IssuedTokenAndAuthRowUpdates {
+            Some(user) if !user.no_password => Ok(AuthCommandEffects {
                 token: Some(format!("{prefix}.{index}")),
                 rows: Vec::new(),
             }),
@@ -166,11 +163,7 @@ impl AuthState {
 
     /// Adds a user without roles. `hash` is the password's hash, or `None` for a user without a
     /// password.
-    fn add_user(
-        &mut self,
-        name: &str,
-        hash: Option<&[u8]>,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn add_user(&mut self, name: &str, hash: Option<&[u8]>) -> EtcdResult<AuthCommandEffects> {
         if name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
@@ -187,7 +180,7 @@ impl AuthState {
         Ok(self.finish_user_change(name))
     }
 
-    fn delete_user(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn delete_user(&mut self, name: &str) -> EtcdResult<AuthCommandEffects> {
         // Deleting `root` while authentication is on could leave the cluster without an
         // administrator.
         if self.enabled && name == ROOT_NAME {
@@ -197,11 +190,7 @@ impl AuthState {
         Ok(self.finish_user_change(name))
     }
 
-    fn change_password(
-        &mut self,
-        name: &str,
-        hash: &[u8],
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthCommandEffects> {
         let user = self.user_mut(name)?;
         // A user who was created without a password stays without one, although the command
         // succeeds.
@@ -211,11 +200,7 @@ impl AuthState {
         Ok(self.finish_user_change(name))
     }
 
-    fn grant_role(
-        &mut self,
-        user_name: &str,
-        role: &str,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn grant_role(&mut self, user_name: &str, role: &str) -> EtcdResult<AuthCommandEffects> {
         // The role `root` can be granted without having been added.
         let role_exists = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(user_name)?;
@@ -231,11 +216,7 @@ impl AuthState {
         Ok(self.finish_user_change(user_name))
     }
 
-    fn revoke_role(
-        &mut self,
-        user_name: &str,
-        role: &str,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn revoke_role(&mut self, user_name: &str, role: &str) -> EtcdResult<AuthCommandEffects> {
         // The user `root` has to remain an administrator for as long as authentication is on.
         if self.enabled && user_name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
@@ -249,7 +230,7 @@ impl AuthState {
         Ok(self.finish_user_change(user_name))
     }
 
-    fn add_role(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn add_role(&mut self, name: &str) -> EtcdResult<AuthCommandEffects> {
         if name.is_empty() {
             return Err(EtcdError::RoleEmpty);
         }
@@ -260,7 +241,7 @@ impl AuthState {
         Ok(self.finish_change(&ChangedNames { users: &[], roles: &[name] }))
     }
 
-    fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn delete_role(&mut self, role: &str) -> EtcdResult<AuthCommandEffects> {
         // Deleting the role `root` would take it from every administrator.
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
@@ -281,7 +262,7 @@ impl AuthState {
         &mut self,
         role: &str,
         permission: &Permission,
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    ) -> EtcdResult<AuthCommandEffects> {
         if !is_valid_permission_range(&permission.key, &permission.range_end) {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -314,7 +295,7 @@ impl AuthState {
         role: &str,
         key: &[u8],
         range_end: &[u8],
-    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    ) -> EtcdResult<AuthCommandEffects> {
         let permissions = self.role_mut(role)?;
         let count_before = permissions.len();
         permissions.retain(|granted| granted.key != key || granted.range_end != range_end);
@@ -343,14 +324,14 @@ impl AuthState {
 
     /// The role's users get new permitted ranges. Their rows are not rewritten, because a user's
     /// row has just the names of the user's roles.
-    fn finish_role_change(&mut self, role: &str) -> IssuedTokenAndAuthRowUpdates {
+    fn finish_role_change(&mut self, role: &str) -> AuthCommandEffects {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
         self.finish_change(&ChangedNames { users: &[], roles: &[role] })
     }
 
-    fn finish_user_change(&mut self, user: &str) -> IssuedTokenAndAuthRowUpdates {
+    fn finish_user_change(&mut self, user: &str) -> AuthCommandEffects {
         self.finish_change(&ChangedNames { users: &[user], roles: &[] })
     }
 
@@ -360,7 +341,7 @@ impl AuthState {
     /// Returns the rows of the changed users and roles, and the settings row, which stores
     /// `enabled` and the auth revision. For a user or role that no longer exists, the row is a
     /// deletion.
-    fn finish_change(&mut self, changed: &ChangedNames<'_>) -> IssuedTokenAndAuthRowUpdates {
+    fn finish_change(&mut self, changed: &ChangedNames<'_>) -> AuthCommandEffects {
         let ChangedNames { users, roles } = *changed;
         self.revision += 1;
         for name in users {
@@ -369,7 +350,7 @@ impl AuthState {
 
         let user_rows = users.iter().map(|name| rows::encode_user_row(self, name));
         let role_rows = roles.iter().map(|name| rows::encode_role_row(self, name));
-        IssuedTokenAndAuthRowUpdates {
+        AuthCommandEffects {
             token: None,
             rows: user_rows
                 .chain(role_rows)

@@ -12,7 +12,7 @@ use super::{
     AutoCompactionPolicy, FlagDefaultsProfile, InitialClusterState, MemberTlsConfig, MemberUrl,
     RawFlags, url,
 };
-use crate::tls::TlsVersionsAndCiphers;
+use crate::tls::TlsHandshakePolicy;
 use netpipe_base::{Error, Result, duration, escape_and_truncate};
 use netpipe_store::server_flags;
 
@@ -146,10 +146,10 @@ impl RawFlagValueParser<'_> {
         })
     }
 
-    pub(super) fn parse_tls_policy(&self) -> Result<TlsVersionsAndCiphers> {
+    pub(super) fn parse_tls_policy(&self) -> Result<TlsHandshakePolicy> {
         let min_version = self.value_or_default("tls-min-version");
         let max_version = self.value_or_default("tls-max-version");
-        TlsVersionsAndCiphers::new(min_version, max_version, &self.parse_list("cipher-suites"))
+        TlsHandshakePolicy::new(min_version, max_version, &self.parse_list("cipher-suites"))
     }
 
     /// Returns the allowed CORS origins. etcd allows all by default; netpipe allows none, because

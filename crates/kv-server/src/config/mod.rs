@@ -20,7 +20,7 @@ pub use url::MemberUrl;
 pub(super) use url::parse_tcp_and_unix_urls;
 
 use super::auth::JwtTokenProvider;
-use super::tls::TlsVersionsAndCiphers;
+use super::tls::TlsHandshakePolicy;
 use flag_parser::RawFlagValueParser;
 use netpipe_base::{Error, Result};
 
@@ -116,7 +116,7 @@ pub struct MemberConfig {
 
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
-    pub tls_policy: TlsVersionsAndCiphers,
+    pub tls_policy: TlsHandshakePolicy,
     /// The web origins allowed by CORS; `*` allows all.
     pub cors_origins: Vec<String>,
     /// The `Host` header values accepted on connections without TLS; `*` allows all.

@@ -12,7 +12,7 @@ use super::entry_index::RecordLocation;
 use super::files::LogFileSystem;
 use super::record::{self, LogRecordKind, pack_segment_and_offset};
 use super::segment::{FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment};
-use super::{ClusterAndMemberId, LogMetadata};
+use super::{LogMetadata, RaftMemberIdentity};
 
 /// The number of bytes at the end of a segment that Raft entries may not use. On a full disk, this
 /// reserve leaves room for a vote, or for the purge record that frees space.
@@ -279,7 +279,7 @@ impl LogWriteBatch {
     pub(super) fn write(
         &mut self,
         files: &dyn LogFileSystem,
-        owner: Option<ClusterAndMemberId>,
+        owner: Option<RaftMemberIdentity>,
         sync: bool,
     ) -> io::Result<()> {
         // A new segment must be durable before it gets its final name, even if the caller wants no
@@ -335,7 +335,7 @@ impl SegmentWrite {
     }
 
     /// Writes the records, after the segment's header if the segment is new. Does not sync.
-    fn write_to_segment(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
+    fn write_to_segment(&self, owner: Option<RaftMemberIdentity>) -> io::Result<()> {
         if self.starts_new_segment() {
             self.segment.write_header(owner)?;
         }

@@ -16,7 +16,7 @@ use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Handle;
 
 use super::record::LogRecordKind;
-use super::state::{FlushBatchWithWaiters, RaftLogState};
+use super::state::{PendingLogFlush, RaftLogState};
 use super::{RaftLog, RaftLogInner, TypeConfig};
 use crate::stats;
 
@@ -171,7 +171,7 @@ impl RaftLogInner {
         if state.flushing { FlushOutcome::MoreQueued } else { FlushOutcome::Finished }
     }
 
-    fn write_batch(&self, flush: &mut FlushBatchWithWaiters, policy: SyncPolicy) -> io::Result<()> {
+    fn write_batch(&self, flush: &mut PendingLogFlush, policy: SyncPolicy) -> io::Result<()> {
         let sync = policy == SyncPolicy::Always || flush.needs_sync();
         let start = Instant::now();
         let result = flush.batch.write(&*self.files, flush.metadata.owner, sync);
@@ -190,7 +190,7 @@ impl RaftLogInner {
     /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Also moves
     /// the callbacks that wait for later records to `flush`, and returns the error to report to all
     /// of them.
-    fn fail_log(&self, flush: &mut FlushBatchWithWaiters, cause: &io::Error) -> io::Error {
+    fn fail_log(&self, flush: &mut PendingLogFlush, cause: &io::Error) -> io::Error {
         // The waiters are about to be told that the write failed, so a restart should not find the
         // batch in the log.
         flush.batch.zero_first_record_header();

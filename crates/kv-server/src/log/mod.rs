@@ -67,13 +67,13 @@ impl RaftLog {
 
     /// Returns the member and cluster that own the log, or `None` until `persist_owner` has been
     /// called.
-    pub fn owner(&self) -> Option<ClusterAndMemberId> {
+    pub fn owner(&self) -> Option<RaftMemberIdentity> {
         self.0.lock_state().metadata.owner
     }
 
     /// Durably records the member and cluster that own the log. Does nothing if `owner` is already
     /// recorded, and fails if a different owner is.
-    pub async fn persist_owner(&self, owner: ClusterAndMemberId) -> netpipe_base::Result<()> {
+    pub async fn persist_owner(&self, owner: RaftMemberIdentity) -> netpipe_base::Result<()> {
         match self.owner() {
             Some(recorded) if recorded == owner => return Ok(()),
             Some(recorded) => return Err(self.wrong_owner_error(recorded, owner)),
@@ -90,8 +90,8 @@ impl RaftLog {
 
     fn wrong_owner_error(
         &self,
-        recorded: ClusterAndMemberId,
-        expected: ClusterAndMemberId,
+        recorded: RaftMemberIdentity,
+        expected: RaftMemberIdentity,
     ) -> Error {
         Error::conflict(format!(
             "the Raft log `{}` belongs to member {:x} of cluster {:x}, and this is member {:x} of \
@@ -115,10 +115,10 @@ impl RaftLog {
         state.entries.len() == 0 && metadata.purged.is_none() && metadata.vote.is_none()
     }
 
-    pub fn status(&self) -> RaftLogDiskUsageAndErrors {
+    pub fn status(&self) -> RaftLogStatus {
         let state = self.0.lock_state();
         let (segments, bytes) = state.appender.segment_count_and_bytes();
-        RaftLogDiskUsageAndErrors {
+        RaftLogStatus {
             entries: state.entries.len(),
             segments,
             bytes,
@@ -159,7 +159,7 @@ impl RaftLogInner {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterAndMemberId {
+pub struct RaftMemberIdentity {
     pub cluster: u64,
     pub member: MemberId,
 }
@@ -193,7 +193,7 @@ impl Default for RaftLogSizeConfig {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct RaftLogDiskUsageAndErrors {
+pub struct RaftLogStatus {
     pub entries: usize,
     pub segments: usize,
     /// The size of all segments on disk in bytes, including spare segments.
@@ -229,7 +229,7 @@ struct LogMetadata {
     /// successors of the new metadata record.
     salt: u64,
     /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
-    owner: Option<ClusterAndMemberId>,
+    owner: Option<RaftMemberIdentity>,
     /// This member's latest vote; `None` if it has not voted.
     vote: Option<Vote>,
     /// The id of the last entry known to be committed. After a restart, this id may lag behind,

@@ -17,7 +17,7 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ClusterAndMemberId;
+use super::RaftMemberIdentity;
 use super::files::LogFileSystem;
 use netpipe_base::Error;
 use netpipe_store::local::disk::StorageFile;
@@ -89,7 +89,7 @@ impl LogSegment {
         self.salt.wrapping_add(offset)
     }
 
-    pub(super) fn write_header(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
+    pub(super) fn write_header(&self, owner: Option<RaftMemberIdentity>) -> io::Result<()> {
         let owner = owner.unwrap_or_default();
         let mut header = MAGIC.to_vec();
         header.extend_from_slice(&FORMAT_VERSION.to_be_bytes());

@@ -100,14 +100,14 @@ impl FlushWaiters {
 /// A batch of records to write, the callbacks that wait for the write, and the log's metadata as of
 /// the end of the batch.
 #[derive(Debug)]
-pub(super) struct FlushBatchWithWaiters {
+pub(super) struct PendingLogFlush {
     pub(super) batch: LogWriteBatch,
     pub(super) waiters: FlushWaiters,
     pub(super) metadata: LogMetadata,
     pub(super) entry_count: u64,
 }
 
-impl FlushBatchWithWaiters {
+impl PendingLogFlush {
     /// Returns whether the batch has entries, or a callback waits for it. Other batches, such as
     /// one that only saves the committed index, need no sync.
     pub(super) fn needs_sync(&self) -> bool {
@@ -255,14 +255,14 @@ impl RaftLogState {
 
     /// Takes the queued records and their waiters for a flush. Adds a record with the committed
     /// index if one is pending.
-    pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
+    pub(super) fn take_pending_flush(&mut self) -> PendingLogFlush {
         if self.commit_hint_pending {
             self.commit_hint_pending = false;
             self.queue_commit_hint();
         }
 
         self.dirty = false;
-        FlushBatchWithWaiters {
+        PendingLogFlush {
             batch: self.appender.take_batch(),
             waiters: std::mem::take(&mut self.waiters),
             metadata: self.metadata.clone(),
@@ -277,7 +277,7 @@ impl RaftLogState {
     /// `cache_bytes`.
     pub(super) fn mark_written(
         &mut self,
-        flush: &FlushBatchWithWaiters,
+        flush: &PendingLogFlush,
         sync_duration: Option<Duration>,
         cache_bytes: u64,
     ) {

@@ -12,7 +12,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use super::identity::{DataDirLock, MemberBootstrapRecord};
 use super::{log_dir, recover};
 use crate::config::{InitialClusterState, MemberConfig};
-use crate::state_machine::{self, QuotaAndAuthConfig, StateMachine};
+use crate::state_machine::{self, StateMachine, StateMachineConfig};
 use netpipe_base::file::{self, sync_dir};
 use netpipe_base::{Error, Result, ResultExt as _, command, path_word};
 use netpipe_store::local::STORE_FILE_NAME;
@@ -194,7 +194,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
 
 async fn update_state_file_from_log(state_dir: &Path, data_dir: &Path) -> Result<()> {
     let error_message = || cannot_create_message(state_dir);
-    let state_machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
+    let state_machine = StateMachine::open(data_dir, &StateMachineConfig::default())?;
     let mut log = crate::log::RaftLog::open(&log_dir::resolve_log_dir(data_dir)?)?;
     recover::apply_remaining_log_entries(&state_machine, &mut log)
         .await

@@ -15,7 +15,7 @@ use super::identity::{DataDirLock, MemberBootstrapRecord, is_temp_identity_file}
 use super::{log_dir, start};
 use crate::config::MemberConfig;
 use crate::log::RaftLog;
-use crate::state_machine::{self, AppliedLogIdAndMembership, StateMachine};
+use crate::state_machine::{self, AppliedLogPosition, StateMachine};
 use crate::{MemberId, RaftMember, TypeConfig};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::Revision;
@@ -86,7 +86,7 @@ pub(super) async fn force_single_member_cluster(
     let membership =
         Membership::new(vec![BTreeSet::from([own_id])], BTreeMap::from([(own_id, sole_voter)]))
             .or_fail_with(|| "cannot create a cluster from this member".into())?;
-    let position = AppliedLogIdAndMembership {
+    let position = AppliedLogPosition {
         applied: Some(last_log_id),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(last_log_id), membership),
     };
@@ -172,7 +172,7 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
 
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
-) -> AppliedLogIdAndMembership {
+) -> AppliedLogPosition {
     let log_id =
         LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(INITIAL_TERM), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
@@ -180,7 +180,7 @@ pub(super) fn initial_applied_position(
     // Add the members' names and URLs. `Membership::new` can fail, so `ids_only` is the fallback.
     let membership =
         Membership::new(ids_only.get_joint_config().clone(), members.clone()).unwrap_or(ids_only);
-    AppliedLogIdAndMembership {
+    AppliedLogPosition {
         applied: Some(log_id),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id), membership),
     }

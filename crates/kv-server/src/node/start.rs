@@ -21,9 +21,9 @@ use super::{NodeStopReason, RaftNode, RaftNodeInner, embedded_migration, log_dir
 use crate::auth::MemberAuthConfig;
 use crate::config::peer_access::refused_peers_error;
 use crate::config::{InitialClusterState, MemberConfig, MemberUrl};
-use crate::log::{ClusterAndMemberId, RaftLog};
+use crate::log::{RaftLog, RaftMemberIdentity};
 use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
-use crate::state_machine::{DEFAULT_QUOTA_BYTES, QuotaAndAuthConfig, StateMachine};
+use crate::state_machine::{DEFAULT_QUOTA_BYTES, StateMachine, StateMachineConfig};
 use crate::tls::{ConnectionListener, PeerConnector};
 use crate::{MemberId, RaftMember, ids};
 use netpipe_base::{Error, Result, command};
@@ -496,7 +496,7 @@ async fn open_storage(
 }
 
 fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
-    let options = QuotaAndAuthConfig {
+    let options = StateMachineConfig {
         quota: match config.quota {
             0 => DEFAULT_QUOTA_BYTES,
             bytes => bytes,
@@ -525,7 +525,7 @@ async fn open_and_claim_raft_log(
     identity: &MemberBootstrapRecord,
 ) -> Result<RaftLog> {
     let log = RaftLog::open(&log_dir::resolve_log_dir(&config.data_dir)?)?;
-    log.persist_owner(ClusterAndMemberId { cluster: identity.cluster, member: identity.member })
+    log.persist_owner(RaftMemberIdentity { cluster: identity.cluster, member: identity.member })
         .await?;
     Ok(log)
 }

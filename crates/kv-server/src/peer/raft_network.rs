@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::super::state_machine::LocalOrReceivedSnapshot;
+use super::super::state_machine::RaftSnapshotHandle;
 use super::super::{MemberId, RaftMember, TypeConfig};
 use super::client::{MultiplexedRequestStream, PeerConnectionPool, PeerConnectionPurpose};
 use super::frame::PeerFrameKind;
@@ -117,7 +117,7 @@ impl RaftPeerClient {
 }
 
 impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
-    type SnapshotData = LocalOrReceivedSnapshot;
+    type SnapshotData = RaftSnapshotHandle;
 
     async fn append_entries(
         &mut self,
@@ -185,7 +185,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<TypeConfig>,
-        snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
+        snapshot: SnapshotOf<TypeConfig, RaftSnapshotHandle>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -217,7 +217,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
 async fn send_snapshot(
     mut stream: MultiplexedRequestStream,
     vote: VoteOf<TypeConfig>,
-    snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
+    snapshot: SnapshotOf<TypeConfig, RaftSnapshotHandle>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let start_message = SnapshotStartMessage { vote, meta: snapshot.meta };
     stream.send(PeerFrameKind::Snapshot, &start_message).await?;

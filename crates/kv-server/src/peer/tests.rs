@@ -22,7 +22,7 @@ use super::{
 };
 use crate::certs::{self, CertGenerationOptions};
 use crate::state_machine::StateMachine;
-use crate::tls::{ConnectionListener, PeerConnector, ReloadingTls, TlsPathsAndPolicy};
+use crate::tls::{ConnectionListener, PeerConnector, ReloadingTls, TlsEndpointConfig};
 use crate::{MemberId, RaftMember, TypeConfig};
 
 const CLUSTER_ID: u64 = 7;
@@ -70,7 +70,7 @@ impl PeerRequestHandler for CaRotatingHandler {
     }
 }
 
-fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
+fn create_peer_certs(directory: &Path) -> TlsEndpointConfig {
     let options = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: Vec::new(),
@@ -79,11 +79,11 @@ fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
         force: false,
     };
     certs::create_certificates(&options).unwrap();
-    TlsPathsAndPolicy {
+    TlsEndpointConfig {
         cert: directory.join("peer.crt"),
         key: directory.join("peer.key"),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsPathsAndPolicy::default()
+        ..TlsEndpointConfig::default()
     }
 }
 

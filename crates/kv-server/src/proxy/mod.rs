@@ -35,9 +35,7 @@ use super::serve::{
     MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signals, with_shared_connection_limit,
 };
 use super::service::MAX_STREAMS;
-use super::tls::{
-    self, ConnectionGate, ConnectionListener, TlsListenerKind, TlsVersionsAndCiphers,
-};
+use super::tls::{self, ConnectionGate, ConnectionListener, TlsHandshakePolicy, TlsListenerKind};
 use super::{fd_limit, sd_notify};
 use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::etcd::{KvClientConfig, WriteCoalescingStream};
@@ -62,7 +60,7 @@ pub struct ProxyConfig {
     /// real member list.
     pub advertise: Option<String>,
     pub tls: MemberTlsConfig,
-    pub tls_policy: TlsVersionsAndCiphers,
+    pub tls_policy: TlsHandshakePolicy,
     /// The directory for the proxy's self-signed certificate.
     pub directory: PathBuf,
     /// Whether the proxy may listen on non-loopback addresses without TLS.

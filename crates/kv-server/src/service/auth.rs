@@ -13,7 +13,7 @@ use crate::auth::{
     AuthState, Permission, RequestCredentials, generate_token_prefix, no_password_user_error,
 };
 use crate::error::EtcdResult;
-use crate::tls::RemoteAddrAndTlsInfo;
+use crate::tls::ConnectionPeer;
 use crate::{
     ApplyOutcome, ApplyResponse, AuthCommand, AuthStore, EtcdError, RaftCommand,
     StateMachineOperation, UserIdentity,
@@ -35,7 +35,7 @@ impl EtcdServices {
     /// Collects what a request offers as proof of identity, without checking it: its metadata, and
     /// the common name in the client's certificate.
     pub(super) fn extract_credentials<T>(&self, request: &Request<T>) -> RequestCredentials {
-        let connection_info = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        let connection_info = request.extensions().get::<ConnectionPeer>();
         let common_name =
             connection_info.and_then(|connection_info| connection_info.common_name.as_deref());
         RequestCredentials::new(request.metadata(), common_name)

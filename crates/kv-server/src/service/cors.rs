@@ -13,7 +13,7 @@ use tonic::codegen::http::{HeaderValue, Method, Request, StatusCode, header};
 use super::EtcdServices;
 use super::gateway::text_response;
 use super::request_router::RouterHttpResponse;
-use crate::tls::RemoteAddrAndTlsInfo;
+use crate::tls::ConnectionPeer;
 
 const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE"),
@@ -49,7 +49,7 @@ impl EtcdServices {
     /// Requires the `Host` header to be on the whitelist, as protection against DNS rebinding. TLS
     /// has its own protection, so this applies only to plain connections.
     fn check_host_header(&self, request: &Request<Body>) -> ControlFlow<RouterHttpResponse> {
-        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        let peer = request.extensions().get::<ConnectionPeer>();
         if peer.is_some_and(|peer| peer.encrypted) {
             return ControlFlow::Continue(());
         }
@@ -69,7 +69,7 @@ impl EtcdServices {
         &self,
         request: &Request<Body>,
     ) -> ControlFlow<RouterHttpResponse> {
-        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        let peer = request.extensions().get::<ConnectionPeer>();
         let has_named_cert = peer.is_some_and(|peer| peer.encrypted && peer.common_name.is_some());
         let uses_cert_auth =
             has_named_cert && self.node.config().client_tls.client_auth && self.auth().enabled();

@@ -109,7 +109,7 @@ impl EtcdServices {
         }
 
         let node = self.node.clone();
-        let is_known_user = move |client: &super::tls::CertNameAndRevokingAuthRole| {
+        let is_known_user = move |client: &super::tls::ClientCertIdentity| {
             node.state_machine()
                 .auth()
                 .state()

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView, WrittenCheckpoint};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointView, WrittenCheckpoint};
 use super::state::AppliedStoreData;
 use super::{StateMachine, StateMachineInner};
 use crate::allocator;
@@ -24,7 +24,7 @@ struct CheckpointJob {
     view: CheckpointView,
     /// The changes to write, which no later command modifies.
     frozen: ChangesToCheckpoint,
-    position: AppliedLogIdAndMembership,
+    position: AppliedLogPosition,
 }
 
 impl CheckpointJob {

@@ -30,7 +30,7 @@ use netpipe_store::state::ChangesToCheckpoint;
 use netpipe_store::{KvError, KvResult};
 
 #[derive(Clone, Copy)]
-struct CacheAndSyncLimits {
+struct CheckpointDbLimits {
     cache_bytes: usize,
     /// The maximum number of bytes written between syncs. The Raft log's next sync may have to wait
     /// until these bytes are on the disk too.
@@ -39,12 +39,12 @@ struct CacheAndSyncLimits {
 
 /// The limits for the live database. The cache is small, because the kernel's page cache holds the
 /// other pages.
-const RUNTIME_LIMITS: CacheAndSyncLimits =
-    CacheAndSyncLimits { cache_bytes: 12 << 20, max_unsynced_bytes: 256 << 10 };
+const RUNTIME_LIMITS: CheckpointDbLimits =
+    CheckpointDbLimits { cache_bytes: 12 << 20, max_unsynced_bytes: 256 << 10 };
 
 /// The limits for bulk loading, which would take three times as long with the runtime limits.
-const BULK_LOAD_LIMITS: CacheAndSyncLimits =
-    CacheAndSyncLimits { cache_bytes: 32 << 20, max_unsynced_bytes: 16 << 20 };
+const BULK_LOAD_LIMITS: CheckpointDbLimits =
+    CheckpointDbLimits { cache_bytes: 32 << 20, max_unsynced_bytes: 16 << 20 };
 
 /// The number of bytes per commit during bulk loading. It is well below the cache size, because a
 /// page that is evicted before its commit must be written, read back for its checksum, and written
@@ -62,7 +62,7 @@ const LIVE_BYTES_KEY: &[u8] = b"live";
 
 /// The id of the last applied log entry, and the membership at that point.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedLogIdAndMembership {
+pub struct AppliedLogPosition {
     pub applied: Option<LogIdOf<TypeConfig>>,
     /// The last membership in the log up to `applied`.
     pub membership: StoredMembershipOf<TypeConfig>,
@@ -81,7 +81,7 @@ pub(super) struct CheckpointView {
     /// The database, kept open because `rows` reads from it.
     pub(super) checkpoint_db: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
-    pub(super) position: AppliedLogIdAndMembership,
+    pub(super) position: AppliedLogPosition,
     /// The approximate bytes of the stored rows, without free pages.
     pub(super) live_bytes: u64,
 }
@@ -155,13 +155,13 @@ impl CheckpointDb {
     fn create_empty(
         disk: Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
-        limits: CacheAndSyncLimits,
+        limits: CheckpointDbLimits,
     ) -> KvResult<Self> {
         disk.set_len(0)?;
         checksummed_file::reset_to_blank_header(&*disk)?;
         let database = Self::open_redb(disk, disk_full_flags, limits)?;
         // An empty first commit stores the initial position and a size of 0.
-        database.commit_with_position(&AppliedLogIdAndMembership::default(), |_| {
+        database.commit_with_position(&AppliedLogPosition::default(), |_| {
             Ok(CommitOutcome::default())
         })?;
         checksummed_file::write_and_sync_magic_header(&*database.disk)?;
@@ -172,7 +172,7 @@ impl CheckpointDb {
     fn open_redb(
         disk: Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
-        limits: CacheAndSyncLimits,
+        limits: CheckpointDbLimits,
     ) -> KvResult<Self> {
         let checksummed = ChecksummedFile::open(
             disk.clone(),
@@ -195,7 +195,7 @@ impl CheckpointDb {
                     netpipe_store::damaged_store_error("its position in the log cannot be read");
                 KvError::from_storage_error(error.with_cause(cause))
             })?,
-            None => AppliedLogIdAndMembership::default(),
+            None => AppliedLogPosition::default(),
         };
 
         let live_bytes = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
@@ -214,7 +214,7 @@ impl CheckpointDb {
     pub(super) fn write_checkpoint(
         self: &Arc<Self>,
         frozen: &ChangesToCheckpoint,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
     ) -> KvResult<WrittenCheckpoint> {
         let live_bytes_before = self.open_read_view()?.live_bytes;
         let outcome = self.commit_with_position(position, |txn| {
@@ -235,7 +235,7 @@ impl CheckpointDb {
     pub(super) fn bulk_load_file(
         path: &Path,
         retry_flags: Option<&Arc<DiskFullRetryFlags>>,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
         let no_retries = flags_without_retries();
@@ -257,7 +257,7 @@ impl CheckpointDb {
     fn bulk_load_disk(
         disk: &Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<()> {
         let open = || Self::open_redb(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS);
@@ -288,7 +288,7 @@ impl CheckpointDb {
 
     fn load_all_batches(
         &self,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
         mut load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<u64> {
         let mut live_bytes = 0;
@@ -311,7 +311,7 @@ impl CheckpointDb {
     /// after a crash.
     fn commit_with_position(
         &self,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
         write: impl FnOnce(&WriteTransaction) -> KvResult<CommitOutcome>,
     ) -> KvResult<CommitOutcome> {
         let mut txn = self.db.begin_write()?;
@@ -352,7 +352,7 @@ fn flags_without_retries() -> Arc<DiskFullRetryFlags> {
 
 fn put_position_and_live_bytes(
     txn: &WriteTransaction,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
     live_bytes: u64,
 ) -> KvResult<()> {
     let row = postcard::to_vec(position).map_err(|cause| {

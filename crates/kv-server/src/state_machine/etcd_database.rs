@@ -20,7 +20,7 @@ use redb::WriteTransaction;
 use serde_json::json;
 
 use super::alarms::{self, AlarmSet, MemberAlarm};
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointView};
 use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, LoadedCheckpoint};
 use crate::auth::{
     AuthState, ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_enabled_and_revision,
@@ -140,7 +140,7 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
 /// Writes each member as JSON under its id in hexadecimal, and an empty bucket of removed members.
 fn write_member_buckets(
     out: &mut BoltWriter<'_>,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"members")?;
     let members = position.membership.nodes().map(|(id, member)| {
@@ -163,7 +163,7 @@ fn write_member_buckets(
 
 fn write_meta_bucket(
     out: &mut BoltWriter<'_>,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
     compacted_revision: Revision,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"meta")?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use redb::WriteTransaction;
 
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointDb};
 use super::snapshot::PARTIAL_FILE_PREFIX;
 use super::state::LoadedCheckpoint;
 use super::{STATE_FILE, etcd_database};
@@ -47,7 +47,7 @@ fn is_partial_file_name(name: &OsStr) -> bool {
 pub fn restore_from_snapshot(
     bolt: &BoltReader,
     dir: &Path,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
 ) -> netpipe_base::Result<Revision> {
     let mut last_revision = 0;
     create_state_file(dir, position, |txn| {
@@ -67,7 +67,7 @@ pub fn restore_from_snapshot(
 pub fn import_embedded_store(
     store: &LocalKv,
     dir: &Path,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
 ) -> netpipe_base::Result<()> {
     // In a cluster, the leader keeps the leases' deadlines in memory and ignores those in the
     // database. So the start time of the exported leases is arbitrary.
@@ -98,7 +98,7 @@ pub fn export_to_embedded_store(data_dir: &Path, store_dir: &Path) -> netpipe_ba
 /// bytes. Fails if the file exists.
 fn create_state_file(
     dir: &Path,
-    position: &AppliedLogIdAndMembership,
+    position: &AppliedLogPosition,
     mut fill: impl FnMut(&WriteTransaction) -> KvResult<u64>,
 ) -> netpipe_base::Result<()> {
     let path = dir.join(STATE_FILE);

@@ -33,13 +33,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use alarms::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_space};
-pub use checkpoint_db::AppliedLogIdAndMembership;
+pub use checkpoint_db::AppliedLogPosition;
 pub use import_export::{
     export_to_embedded_store, has_state_file, import_embedded_store, is_state_or_partial_file_name,
     restore_from_snapshot,
 };
 pub use observer::ApplyObserver;
-pub use snapshot::{EtcdSnapshotReader, IncomingSnapshot, LocalOrReceivedSnapshot, SnapshotChunks};
+pub use snapshot::{EtcdSnapshotReader, IncomingSnapshot, RaftSnapshotHandle, SnapshotChunks};
 
 use checkpoint_db::CheckpointDb;
 use checksummed_file::DiskFullRetryFlags;
@@ -58,13 +58,13 @@ pub const STATE_FILE: &str = "state";
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Clone)]
-pub struct QuotaAndAuthConfig {
+pub struct StateMachineConfig {
     /// The limit on the database's used size, in bytes.
     pub quota: u64,
     pub auth: MemberAuthConfig,
 }
 
-impl Default for QuotaAndAuthConfig {
+impl Default for StateMachineConfig {
     fn default() -> Self {
         Self { quota: DEFAULT_QUOTA_BYTES, auth: MemberAuthConfig::default() }
     }
@@ -112,7 +112,7 @@ impl StateMachine {
     /// Opens the state in the existing directory `dir`, and creates an empty state if there is
     /// none. The state is as of [`StateMachine::applied_position`]; later entries must be applied
     /// from the log.
-    pub fn open(dir: &Path, config: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
+    pub fn open(dir: &Path, config: &StateMachineConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
         let disk_full_flags = Arc::default();
         let db = CheckpointDb::open_or_create(&path, &disk_full_flags)?;
@@ -133,7 +133,7 @@ impl StateMachine {
 
     /// Opens the state on a caller-supplied file. Without a directory, the database cannot be
     /// replaced by a snapshot.
-    pub fn open_on_disk(disk: Arc<dyn StorageFile>, config: &QuotaAndAuthConfig) -> KvResult<Self> {
+    pub fn open_on_disk(disk: Arc<dyn StorageFile>, config: &StateMachineConfig) -> KvResult<Self> {
         let disk_full_flags = Arc::default();
         let db = CheckpointDb::open_or_create_on_disk(disk, &disk_full_flags)?;
         let no_dir = None;
@@ -144,7 +144,7 @@ impl StateMachine {
         db: CheckpointDb,
         disk_full_flags: Arc<DiskFullRetryFlags>,
         dir: Option<PathBuf>,
-        config: &QuotaAndAuthConfig,
+        config: &StateMachineConfig,
     ) -> KvResult<Self> {
         let view = Arc::new(db).open_read_view()?;
         let mut loaded = LoadedCheckpoint::new(&view)?;
@@ -192,7 +192,7 @@ impl StateMachine {
         self.lock_state().position.applied.map_or(0, |id| id.index)
     }
 
-    pub fn applied_position(&self) -> AppliedLogIdAndMembership {
+    pub fn applied_position(&self) -> AppliedLogPosition {
         self.lock_state().position.clone()
     }
 

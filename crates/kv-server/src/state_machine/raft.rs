@@ -10,17 +10,17 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::state::AppliedStoreData;
-use super::{AppliedLogIdAndMembership, LocalOrReceivedSnapshot, StateMachine};
+use super::{AppliedLogPosition, RaftSnapshotHandle, StateMachine};
 use crate::{ApplyOutcome, TypeConfig};
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = LocalOrReceivedSnapshot;
+    type SnapshotData = RaftSnapshotHandle;
     type SnapshotBuilder = Self;
 
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        let AppliedLogIdAndMembership { applied, membership } = self.applied_position();
+        let AppliedLogPosition { applied, membership } = self.applied_position();
         Ok((applied, membership))
     }
 
@@ -54,9 +54,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMetaOf<TypeConfig>,
-        snapshot: LocalOrReceivedSnapshot,
+        snapshot: RaftSnapshotHandle,
     ) -> io::Result<()> {
-        let position = AppliedLogIdAndMembership {
+        let position = AppliedLogPosition {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
@@ -67,7 +67,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// they are sent.
     async fn get_current_snapshot(
         &mut self,
-    ) -> io::Result<Option<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>>> {
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, RaftSnapshotHandle>>> {
         let snapshot = self.current_snapshot();
         // Before the first checkpoint there is no snapshot.
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
@@ -94,14 +94,14 @@ fn apply_entry(
 }
 
 impl StateMachine {
-    fn current_snapshot(&self) -> SnapshotOf<TypeConfig, LocalOrReceivedSnapshot> {
+    fn current_snapshot(&self) -> SnapshotOf<TypeConfig, RaftSnapshotHandle> {
         let view = self.lock_state().view.clone();
-        SnapshotOf::<TypeConfig, LocalOrReceivedSnapshot> {
+        SnapshotOf::<TypeConfig, RaftSnapshotHandle> {
             meta: SnapshotMetaOf::<TypeConfig> {
                 last_log_id: view.position.applied,
                 last_membership: view.position.membership.clone(),
             },
-            snapshot: LocalOrReceivedSnapshot::from_view(view),
+            snapshot: RaftSnapshotHandle::from_view(view),
         }
     }
 }
@@ -109,11 +109,9 @@ impl StateMachine {
 /// Builds a snapshot by writing a checkpoint, after which the log can be purged up to that
 /// position.
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    type SnapshotData = LocalOrReceivedSnapshot;
+    type SnapshotData = RaftSnapshotHandle;
 
-    async fn build_snapshot(
-        &mut self,
-    ) -> io::Result<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, RaftSnapshotHandle>> {
         self.write_checkpoint().await?;
         Ok(self.current_snapshot())
     }

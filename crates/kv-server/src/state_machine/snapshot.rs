@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use redb::WriteTransaction;
 use ring::digest::{Context as Hasher, SHA256};
 
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb, CheckpointView};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointDb, CheckpointView};
 use super::snapshot_codec::{SnapshotDecoder, SnapshotEncoder};
 use super::state::LoadedCheckpoint;
 use super::{STATE_FILE, StateMachine, etcd_database};
@@ -64,13 +64,10 @@ impl StateMachine {
     /// membership.
     ///
     /// The member in effect installs a snapshot of itself.
-    pub async fn rewrite_applied_position(
-        &self,
-        position: AppliedLogIdAndMembership,
-    ) -> io::Result<()> {
+    pub async fn rewrite_applied_position(&self, position: AppliedLogPosition) -> io::Result<()> {
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
-        self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view)).await
+        self.install_snapshot_data(position, RaftSnapshotHandle::from_view(view)).await
     }
 
     /// Returns the directory of the state file. Fails for a state machine that was not opened from
@@ -83,8 +80,8 @@ impl StateMachine {
     /// log.
     pub(super) async fn install_snapshot_data(
         &self,
-        position: AppliedLogIdAndMembership,
-        data: LocalOrReceivedSnapshot,
+        position: AppliedLogPosition,
+        data: RaftSnapshotHandle,
     ) -> io::Result<()> {
         // The guard keeps checkpoints from writing to the old database. It moves into the blocking
         // task, so that it is held to the end even if this future is dropped.
@@ -100,8 +97,8 @@ impl StateMachine {
 
     fn replace_state_blocking(
         &self,
-        position: &AppliedLogIdAndMembership,
-        data: LocalOrReceivedSnapshot,
+        position: &AppliedLogPosition,
+        data: RaftSnapshotHandle,
     ) -> io::Result<()> {
         let wait_for_space = true;
         let rebuilt = match data.0 {
@@ -139,7 +136,7 @@ impl StateMachine {
     /// is set, and otherwise fails.
     pub(super) fn rebuild_checkpoint_db(
         &self,
-        position: &AppliedLogIdAndMembership,
+        position: &AppliedLogPosition,
         rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
         wait_for_space: bool,
     ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {
@@ -202,7 +199,7 @@ fn import_next_batch(
 }
 
 #[derive(Debug)]
-pub struct LocalOrReceivedSnapshot(SnapshotSource);
+pub struct RaftSnapshotHandle(SnapshotSource);
 
 #[derive(Debug)]
 enum SnapshotSource {
@@ -240,7 +237,7 @@ impl Drop for TempSnapshotFile {
     }
 }
 
-impl LocalOrReceivedSnapshot {
+impl RaftSnapshotHandle {
     pub(super) fn from_view(view: CheckpointView) -> Self {
         Self(SnapshotSource::View(view))
     }
@@ -337,8 +334,8 @@ impl IncomingSnapshot {
     }
 
     /// Finishes receiving. The snapshot's integrity is checked when it is installed.
-    pub fn into_snapshot_data(self) -> LocalOrReceivedSnapshot {
-        LocalOrReceivedSnapshot(SnapshotSource::Received(self.temp_file))
+    pub fn into_snapshot_data(self) -> RaftSnapshotHandle {
+        RaftSnapshotHandle(SnapshotSource::Received(self.temp_file))
     }
 }
 

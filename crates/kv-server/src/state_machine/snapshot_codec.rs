@@ -17,7 +17,7 @@ use redb::ReadTransaction;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointView};
 use netpipe_base::Error;
 use netpipe_store::state::{SnapshotCursor, SnapshotRow};
 use netpipe_store::{KvError, KvResult, Revision};
@@ -33,7 +33,7 @@ const MAX_BLOCK_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
-    pub position: AppliedLogIdAndMembership,
+    pub position: AppliedLogPosition,
     pub revision: Revision,
     /// The revision of the last compaction, or 0.
     pub compacted: Revision,
@@ -153,7 +153,7 @@ impl<R: Read> SnapshotDecoder<R> {
         let mut decoder = Self {
             reader,
             header: SnapshotHeader {
-                position: AppliedLogIdAndMembership::default(),
+                position: AppliedLogPosition::default(),
                 revision: 1,
                 compacted: 0,
             },

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::ApplyObserver;
 use super::alarms::AlarmSet;
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
+use super::checkpoint_db::{AppliedLogPosition, CheckpointView};
 use super::lessor::Lessor;
 use crate::AuthStore;
 use crate::auth::AuthState;
@@ -39,7 +39,7 @@ pub(super) struct AppliedStoreData {
     pub(super) lease_ended: Arc<Notify>,
 
     pub(super) observer: Option<Arc<dyn ApplyObserver>>,
-    pub(super) position: AppliedLogIdAndMembership,
+    pub(super) position: AppliedLogPosition,
     /// The database as of the last checkpoint; `tables` holds later changes on top of it.
     pub(super) view: CheckpointView,
 

@@ -6,9 +6,9 @@ use yasna::models::{ObjectIdentifier, TaggedDerValue};
 use yasna::tags::TAG_TELETEXSTRING;
 use yasna::{ASN1Result, BERReader};
 
-use super::TlsPathsAndPolicy;
+use super::TlsEndpointConfig;
 use netpipe_base::{Error, Result};
-use netpipe_store::certificate::CertNamesAndExpiry;
+use netpipe_store::certificate::CertValiditySummary;
 
 /// X.520, and RFC 5280 appendix A.
 const COMMON_NAME_OID: [u64; 4] = [2, 5, 4, 3];
@@ -16,7 +16,7 @@ const COMMON_NAME_OID: [u64; 4] = [2, 5, 4, 3];
 /// Returns the common name of a certificate's subject. If there are several, returns the last, as
 /// Go does.
 pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let subject = CertNamesAndExpiry::from_der(certificate)?.subject;
+    let subject = CertValiditySummary::from_der(certificate)?.subject;
     // BER also allows a set whose attributes are not sorted, as Go does.
     let sets = yasna::parse_ber(&subject, |name| {
         name.collect_sequence_of(|set| set.collect_set_of(read_name_attribute))
@@ -47,7 +47,7 @@ fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
 }
 
 pub(super) fn require_allowed_cn_and_hostname(
-    rules: &TlsPathsAndPolicy,
+    rules: &TlsEndpointConfig,
     chain: Option<&[CertificateDer<'_>]>,
 ) -> Result<()> {
     if rules.allowed_cn.is_empty() && rules.allowed_hostname.is_empty() {

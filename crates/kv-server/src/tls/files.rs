@@ -25,7 +25,7 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use super::TlsPathsAndPolicy;
+use super::TlsEndpointConfig;
 use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_store::etcd::SelfSignedAwareVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
@@ -47,7 +47,7 @@ struct FileStamp {
 }
 
 impl TlsFileChangeStamps {
-    pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
+    pub(super) fn stat_files(files: &TlsEndpointConfig) -> Self {
         let mut paths = vec![&files.cert, &files.key];
         paths.extend(&files.trusted_ca);
         paths.extend(&files.crl);
@@ -79,7 +79,7 @@ pub(super) struct RustlsConfigs {
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
-struct CertsAndKeys {
+struct LoadedTlsCredentials {
     /// This process's certificate, followed by any intermediate certificates.
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -94,8 +94,8 @@ struct CertsAndKeys {
 }
 
 impl RustlsConfigs {
-    pub(super) fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
-        let certs = CertsAndKeys::read(files)?;
+    pub(super) fn read(files: &TlsEndpointConfig) -> Result<Self> {
+        let certs = LoadedTlsCredentials::read(files)?;
         let client_verifier = build_incoming_verifier(files, &certs)?;
         let server = build_incoming_config(files, &certs, Arc::clone(&client_verifier))?;
 
@@ -108,8 +108,8 @@ impl RustlsConfigs {
     }
 }
 
-impl CertsAndKeys {
-    fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
+impl LoadedTlsCredentials {
+    fn read(files: &TlsEndpointConfig) -> Result<Self> {
         let chain = read_certificates(&files.cert)?;
         let provider = &files.policy.provider;
         let key = read_private_key(&files.key, provider)?;
@@ -165,8 +165,8 @@ fn is_revoked_by(crl: &CertificateRevocationListDer<'_>, certificate: &EndEntity
 /// Builds the verifier for outgoing connections. Returns `None` if servers must be verified but
 /// there is no CA.
 fn build_outgoing_verifier(
-    files: &TlsPathsAndPolicy,
-    certs: &CertsAndKeys,
+    files: &TlsEndpointConfig,
+    certs: &LoadedTlsCredentials,
 ) -> Result<Option<Arc<dyn ServerCertVerifier>>> {
     let provider = &files.policy.provider;
     if files.skip_verification {
@@ -195,8 +195,8 @@ fn build_outgoing_verifier(
 /// Builds the verifier for incoming connections, which requires a client certificate only if there
 /// is a CA.
 fn build_incoming_verifier(
-    files: &TlsPathsAndPolicy,
-    certs: &CertsAndKeys,
+    files: &TlsEndpointConfig,
+    certs: &LoadedTlsCredentials,
 ) -> Result<Arc<dyn ClientCertVerifier>> {
     let provider = &files.policy.provider;
     Ok(match &certs.roots {
@@ -218,8 +218,8 @@ fn build_incoming_verifier(
 }
 
 fn build_incoming_config(
-    files: &TlsPathsAndPolicy,
-    certs: &CertsAndKeys,
+    files: &TlsEndpointConfig,
+    certs: &LoadedTlsCredentials,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(&files.policy.provider))
@@ -234,8 +234,8 @@ fn build_incoming_config(
 }
 
 fn build_outgoing_config(
-    files: &TlsPathsAndPolicy,
-    certs: &CertsAndKeys,
+    files: &TlsEndpointConfig,
+    certs: &LoadedTlsCredentials,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig> {
     let (chain, key) = match &certs.client_chain_and_key {
@@ -300,7 +300,7 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
 }
 
 /// Blames the CA file for `cause`, or the certificate if there is no CA file.
-fn unusable_ca_error(files: &TlsPathsAndPolicy, cause: impl Into<anyhow::Error>) -> Error {
+fn unusable_ca_error(files: &TlsEndpointConfig, cause: impl Into<anyhow::Error>) -> Error {
     let path = files.trusted_ca.as_deref().unwrap_or(&files.cert);
     unusable_file_error(path, cause)
 }

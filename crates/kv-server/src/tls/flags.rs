@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{ReloadingTls, TlsPathsAndPolicy, TlsVersionsAndCiphers};
+use super::{ReloadingTls, TlsEndpointConfig, TlsHandshakePolicy};
 use crate::certs;
 use crate::config::MemberTlsConfig;
 use netpipe_base::{Error, Result};
@@ -108,7 +108,7 @@ fn find_or_create_server_cert(
 pub fn load_or_create_from_flags(
     kind: TlsListenerKind,
     flags: &MemberTlsConfig,
-    policy: &TlsVersionsAndCiphers,
+    policy: &TlsHandshakePolicy,
     directory: &Path,
     hosts: &[String],
 ) -> Result<Option<Arc<ReloadingTls>>> {
@@ -118,7 +118,7 @@ pub fn load_or_create_from_flags(
         return Ok(None);
     };
 
-    ReloadingTls::load(TlsPathsAndPolicy {
+    ReloadingTls::load(TlsEndpointConfig {
         cert: server_cert.cert,
         key: server_cert.key,
         client_cert_and_key,

@@ -26,7 +26,7 @@ use tonic::transport::server::Connected;
 
 use super::h2_authority::AuthorityRewriter;
 use super::revalidation::{
-    CertNameAndRevokingAuthRole, ClientAllowedPredicate, ClientCertRevalidator, FilteredClient,
+    ClientAllowedPredicate, ClientCertIdentity, ClientCertRevalidator, FilteredClient,
 };
 use super::{AsyncByteStream, ConnectionGate, ReloadingTls, cert_names, tcp_keepalive};
 use crate::stats;
@@ -255,7 +255,7 @@ async fn establish_connection(
         }
     };
 
-    let remote_info = transport.remote_addr_and_tls_info();
+    let remote_info = transport.to_connection_peer();
     // The TLS files or the allowed users may change while the connection is open. The revalidator
     // notices that at the next read or write.
     let revalidator = match tls.zip(tls_generation) {
@@ -278,7 +278,7 @@ async fn establish_connection(
 /// client has none.
 fn build_revalidator(
     transport: &TransportStream,
-    remote_info: &RemoteAddrAndTlsInfo,
+    remote_info: &ConnectionPeer,
     tls: Arc<ReloadingTls>,
     tls_generation: u64,
     client_filter: Option<ClientAllowedPredicate>,
@@ -286,7 +286,7 @@ fn build_revalidator(
     let chain = transport.peer_cert_chain()?;
     let client = client_filter.map(|filter| {
         let name = remote_info.common_name.clone().unwrap_or_default();
-        FilteredClient { identity: CertNameAndRevokingAuthRole::new(name, &chain), filter }
+        FilteredClient { identity: ClientCertIdentity::new(name, &chain), filter }
     });
     Some(ClientCertRevalidator {
         tls,
@@ -349,7 +349,7 @@ async fn accept_tls_handshake(
 
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
-    peer: RemoteAddrAndTlsInfo,
+    peer: ConnectionPeer,
     /// Repairs the invalid `:authority` header that etcdctl 3.4 sends, before the HTTP/2 server
     /// sees it.
     authority_rewriter: AuthorityRewriter,
@@ -366,9 +366,9 @@ impl IncomingConnection {
 }
 
 impl Connected for IncomingConnection {
-    type ConnectInfo = RemoteAddrAndTlsInfo;
+    type ConnectInfo = ConnectionPeer;
 
-    fn connect_info(&self) -> RemoteAddrAndTlsInfo {
+    fn connect_info(&self) -> ConnectionPeer {
         self.peer.clone()
     }
 }
@@ -491,7 +491,7 @@ enum TransportStream {
 
 /// The remote end of a connection; available in the extensions of each request.
 #[derive(Debug, Clone, Default)]
-pub struct RemoteAddrAndTlsInfo {
+pub struct ConnectionPeer {
     pub address: Option<SocketAddr>,
     pub encrypted: bool,
     /// The common name of the client's verified certificate, if it has one.
@@ -499,18 +499,17 @@ pub struct RemoteAddrAndTlsInfo {
 }
 
 impl TransportStream {
-    fn remote_addr_and_tls_info(&self) -> RemoteAddrAndTlsInfo {
+    fn to_connection_peer(&self) -> ConnectionPeer {
         match self {
-            TransportStream::Local(_) => RemoteAddrAndTlsInfo::default(),
-            TransportStream::Plain(stream) => RemoteAddrAndTlsInfo {
-                address: stream.peer_addr().ok(),
-                ..RemoteAddrAndTlsInfo::default()
-            },
+            TransportStream::Local(_) => ConnectionPeer::default(),
+            TransportStream::Plain(stream) => {
+                ConnectionPeer { address: stream.peer_addr().ok(), ..ConnectionPeer::default() }
+            }
             TransportStream::Tls(stream) => {
                 let (stream, session) = stream.get_ref();
                 // The first certificate of the chain is the client's own.
                 let certificate = session.peer_certificates().and_then(<[_]>::first);
-                RemoteAddrAndTlsInfo {
+                ConnectionPeer {
                     address: stream.peer_addr().ok(),
                     encrypted: true,
                     common_name: certificate.and_then(cert_names::parse_common_name).map(Arc::from),

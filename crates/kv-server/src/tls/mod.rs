@@ -35,9 +35,9 @@ pub use flags::{
 };
 pub use gate::ConnectionGate;
 use handshake_log::HandshakeFailureLog;
-pub use listener::{ConnectionListener, IncomingConnection, RemoteAddrAndTlsInfo};
-pub use policy::TlsVersionsAndCiphers;
-pub use revalidation::{CertNameAndRevokingAuthRole, ClientAllowedPredicate};
+pub use listener::{ConnectionListener, ConnectionPeer, IncomingConnection};
+pub use policy::TlsHandshakePolicy;
+pub use revalidation::{ClientAllowedPredicate, ClientCertIdentity};
 
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 
@@ -46,7 +46,7 @@ const RELOAD_CHECK_INTERVAL_MILLIS: u64 = 200;
 
 /// The TLS files and rules for either client or peer connections, from etcd's flags.
 #[derive(Debug, Clone, Default)]
-pub struct TlsPathsAndPolicy {
+pub struct TlsEndpointConfig {
     /// The certificate, followed by any intermediates (`--cert-file`).
     pub cert: PathBuf,
     /// The certificate's private key (`--key-file`).
@@ -65,7 +65,7 @@ pub struct TlsPathsAndPolicy {
     /// The host names or addresses allowed in the remote side's certificate, which must match at
     /// least one. Empty allows any (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
-    pub policy: TlsVersionsAndCiphers,
+    pub policy: TlsHandshakePolicy,
     /// Whether outgoing connections accept any server certificate, because the members'
     /// certificates are self-signed (`--peer-auto-tls`).
     pub skip_verification: bool,
@@ -74,7 +74,7 @@ pub struct TlsPathsAndPolicy {
 /// The TLS configuration for client or peer connections, reloaded when its files change.
 #[derive(Debug)]
 pub struct ReloadingTls {
-    files: TlsPathsAndPolicy,
+    files: TlsEndpointConfig,
     current: Mutex<LoadedTlsState>,
     failure_log: HandshakeFailureLog,
     /// The number of successful reloads so far.
@@ -94,7 +94,7 @@ struct LoadedTlsState {
 }
 
 impl ReloadingTls {
-    pub fn load(files: TlsPathsAndPolicy) -> Result<Arc<Self>> {
+    pub fn load(files: TlsEndpointConfig) -> Result<Arc<Self>> {
         let stamp = TlsFileChangeStamps::stat_files(&files);
         let configs = RustlsConfigs::read(&files)?;
         let current = Mutex::new(LoadedTlsState { configs, stamp });

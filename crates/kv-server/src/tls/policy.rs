@@ -15,12 +15,12 @@ use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::etcd::crypto_provider;
 
 #[derive(Debug, Clone)]
-pub struct TlsVersionsAndCiphers {
+pub struct TlsHandshakePolicy {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Default for TlsVersionsAndCiphers {
+impl Default for TlsHandshakePolicy {
     fn default() -> Self {
         Self { versions: vec![&TLS13, &TLS12], provider: Arc::new(crypto_provider()) }
     }
@@ -63,7 +63,7 @@ impl fmt::Display for TlsVersion {
     }
 }
 
-impl TlsVersionsAndCiphers {
+impl TlsHandshakePolicy {
     /// Parses `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. As in etcd, the
     /// cipher list applies only to TLS 1.2, and empty means all. Only ciphers with forward secrecy
     /// and authenticated encryption are supported.
@@ -162,20 +162,20 @@ fn no_supported_cipher_error(ciphers: &[String]) -> Error {
 mod tests {
     use super::*;
 
-    fn count_cipher_suites(policy: &TlsVersionsAndCiphers) -> usize {
+    fn count_cipher_suites(policy: &TlsHandshakePolicy) -> usize {
         policy.provider.cipher_suites.len()
     }
 
     #[test]
     fn flags_restrict_the_versions_and_ciphers() {
-        let defaults = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
+        let defaults = TlsHandshakePolicy::new("TLS1.2", "", &[]).unwrap();
         // Both versions, and all nine suites of the provider.
         assert_eq!((defaults.versions.len(), count_cipher_suites(&defaults)), (2, 9));
 
-        let tls13_only = TlsVersionsAndCiphers::new("TLS1.3", "TLS1.3", &[]).unwrap();
+        let tls13_only = TlsHandshakePolicy::new("TLS1.3", "TLS1.3", &[]).unwrap();
         assert_eq!(tls13_only.versions, [&TLS13]);
 
-        let tls12_only = TlsVersionsAndCiphers::new("", "TLS1.2", &[]).unwrap();
+        let tls12_only = TlsHandshakePolicy::new("", "TLS1.2", &[]).unwrap();
         assert_eq!(tls12_only.versions, [&TLS12]);
 
         let names = [
@@ -183,7 +183,7 @@ mod tests {
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
         ];
-        let restricted = TlsVersionsAndCiphers::new("", "", &names.map(str::to_owned)).unwrap();
+        let restricted = TlsHandshakePolicy::new("", "", &names.map(str::to_owned)).unwrap();
         // The three TLS 1.3 suites, and the two of `names` that are supported.
         assert_eq!(count_cipher_suites(&restricted), 3 + 2);
     }
@@ -205,7 +205,7 @@ mod tests {
             ("", "", &misspelt),
         ] {
             assert!(
-                TlsVersionsAndCiphers::new(min_version, max_version, ciphers).is_err(),
+                TlsHandshakePolicy::new(min_version, max_version, ciphers).is_err(),
                 "{min_version} {max_version}"
             );
         }

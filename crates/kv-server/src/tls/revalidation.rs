@@ -35,7 +35,7 @@ pub(super) struct ClientCertRevalidator {
 }
 
 pub(super) struct FilteredClient {
-    pub identity: CertNameAndRevokingAuthRole,
+    pub identity: ClientCertIdentity,
     pub filter: ClientAllowedPredicate,
 }
 
@@ -68,13 +68,13 @@ impl ClientCertRevalidator {
     }
 }
 
-pub struct CertNameAndRevokingAuthRole {
+pub struct ClientCertIdentity {
     pub name: Arc<str>,
     /// The name of the auth role whose existence marks this certificate's key as revoked.
     pub revocation_role: String,
 }
 
-impl CertNameAndRevokingAuthRole {
+impl ClientCertIdentity {
     pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
         Self { name, revocation_role: revoked_key_marker_role_name(&key_fingerprint(chain)) }
     }
@@ -98,9 +98,7 @@ fn read_public_point(chain: &[CertificateDer<'_>]) -> Option<Vec<u8>> {
 
 /// Decides whether a client may stay connected.
 #[derive(Clone)]
-pub struct ClientAllowedPredicate(
-    pub Arc<dyn Fn(&CertNameAndRevokingAuthRole) -> bool + Send + Sync>,
-);
+pub struct ClientAllowedPredicate(pub Arc<dyn Fn(&ClientCertIdentity) -> bool + Send + Sync>);
 
 impl fmt::Debug for ClientAllowedPredicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,10 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlowWithContainers;
-use super::tenant_attachments::{
-    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
-};
+use super::denied_flow::AttributedDeniedFlow;
+use super::tenant_attachments::{AccessVerdict, AttachmentAccessProfile, FlowPeer};
 use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
 use netpipe_spec::access::{InboundSource, PortRange};
@@ -27,7 +25,7 @@ const MAX_NAMED_DESTINATIONS: usize = 5;
 pub struct AccessGraph {
     pub tenant: String,
     pub nodes: Vec<AccessNode>,
-    pub edges: Vec<AllowedOrDeniedEdge>,
+    pub edges: Vec<AccessGraphEdge>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -60,7 +58,7 @@ pub struct AccessNode {
 }
 
 #[derive(Debug, Serialize)]
-pub struct AllowedOrDeniedEdge {
+pub struct AccessGraphEdge {
     /// The index of the source node in `AccessGraph::nodes`.
     pub from: usize,
     pub to: usize,
@@ -96,7 +94,7 @@ impl CollectedDenyLogs {
     fn build_tenant_graph(
         &self,
         tenant: &TenantName,
-        flows: &[DeniedFlowWithContainers<'_>],
+        flows: &[AttributedDeniedFlow<'_>],
     ) -> AccessGraph {
         let services = self.group_attachments_by_service(tenant);
         let mut builder = AccessGraphBuilder::default();
@@ -123,7 +121,7 @@ impl CollectedDenyLogs {
     fn group_attachments_by_service(
         &self,
         tenant: &TenantName,
-    ) -> BTreeMap<&str, Vec<&AttachmentWithAccessLists>> {
+    ) -> BTreeMap<&str, Vec<&AttachmentAccessProfile>> {
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for attachment in &self.attachments.all {
             if attachment.tenant == *tenant {
@@ -140,7 +138,7 @@ struct AccessGraphBuilder {
     /// The position of each node in `nodes`, by kind and name.
     indices: BTreeMap<(AccessNodeKind, String), usize>,
     /// The edges, by source index, destination index and verdict.
-    edges: BTreeMap<(usize, usize, AccessVerdict), AllowedOrDeniedEdge>,
+    edges: BTreeMap<(usize, usize, AccessVerdict), AccessGraphEdge>,
 }
 
 impl AccessGraphBuilder {
@@ -167,9 +165,9 @@ impl AccessGraphBuilder {
         (from, to): (usize, usize),
         state: AccessVerdict,
         ports: &[String],
-    ) -> &mut AllowedOrDeniedEdge {
+    ) -> &mut AccessGraphEdge {
         match self.edges.entry((from, to, state)) {
-            Entry::Vacant(vacant) => vacant.insert(AllowedOrDeniedEdge {
+            Entry::Vacant(vacant) => vacant.insert(AccessGraphEdge {
                 from,
                 to,
                 state,
@@ -202,11 +200,7 @@ impl AccessGraphBuilder {
 
     /// Adds the node of a service, and returns its index. If the replicas' access lists differ, the
     /// node shows the first list of each direction.
-    fn add_service_node(
-        &mut self,
-        name: &str,
-        attachments: &[&AttachmentWithAccessLists],
-    ) -> usize {
+    fn add_service_node(&mut self, name: &str, attachments: &[&AttachmentAccessProfile]) -> usize {
         let index = self.ensure_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
         let replicas = || attachments.iter();
@@ -227,7 +221,7 @@ impl AccessGraphBuilder {
 
     fn add_allowed_edges(
         &mut self,
-        attachment: &AttachmentWithAccessLists,
+        attachment: &AttachmentAccessProfile,
         nodes_by_source: &NodesBySource,
     ) {
         let container_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
@@ -255,11 +249,11 @@ impl AccessGraphBuilder {
         }
     }
 
-    fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
+    fn add_denied_edges(&mut self, flows: &[&AttributedDeniedFlow<'_>]) {
         // Too many destinations of one service are merged, to keep the graph readable.
         let mut destinations_by_owner: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
-            if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {
+            if matches!(flow.peer, FlowPeer::Destination(_)) {
                 destinations_by_owner.entry(&flow.owner_name).or_default().insert(&flow.peer_name);
             }
         }
@@ -273,8 +267,8 @@ impl AccessGraphBuilder {
             let peer_node = self.ensure_node(peer_kind, &peer_name);
             // An edge starts at the side that connects.
             let ends = match flow.peer {
-                FlowClientOrDestination::Client(_) => (peer_node, owner_node),
-                FlowClientOrDestination::Destination(_) => (owner_node, peer_node),
+                FlowPeer::Client(_) => (peer_node, owner_node),
+                FlowPeer::Destination(_) => (owner_node, peer_node),
             };
 
             let logged_flow = flow.flow;
@@ -290,27 +284,25 @@ impl AccessGraphBuilder {
 /// `merge_destinations` is set, every destination maps to one of the two nodes `lan` and
 /// `internet`.
 fn peer_node_of_flow(
-    flow: &DeniedFlowWithContainers<'_>,
+    flow: &AttributedDeniedFlow<'_>,
     merge_destinations: bool,
 ) -> (AccessNodeKind, String) {
     let is_from_tenant_container = flow.client.is_some();
     match &flow.peer {
-        FlowClientOrDestination::Client(_) if is_from_tenant_container => {
+        FlowPeer::Client(_) if is_from_tenant_container => {
             (AccessNodeKind::Service, flow.peer_name.clone())
         }
         // Other clients are merged under a keyword such as `internet`, because there may be
         // thousands.
-        FlowClientOrDestination::Client(client) => {
+        FlowPeer::Client(client) => {
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
             let source =
                 if is_public { InboundSource::Internet } else { client.preferred_source() };
             (AccessNodeKind::Client, source.to_string())
         }
-        FlowClientOrDestination::Destination(to) if merge_destinations => {
+        FlowPeer::Destination(to) if merge_destinations => {
             (AccessNodeKind::Destination, to.widest_destination().to_string())
         }
-        FlowClientOrDestination::Destination(_) => {
-            (AccessNodeKind::Destination, flow.peer_name.clone())
-        }
+        FlowPeer::Destination(_) => (AccessNodeKind::Destination, flow.peer_name.clone()),
     }
 }

@@ -6,26 +6,24 @@ use std::net::IpAddr;
 
 use super::CollectedDenyLogs;
 use super::deny_log::{LoggedFlow, LoggedPeer};
-use super::tenant_attachments::{
-    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
-};
+use super::tenant_attachments::{AccessVerdict, AttachmentAccessProfile, FlowPeer};
 use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
-pub(super) struct DeniedFlowWithContainers<'s> {
+pub(super) struct AttributedDeniedFlow<'s> {
     /// The host that logged the flow.
     pub host: &'s str,
     pub flow: &'s LoggedFlow,
     /// The container whose access list logged the flow, or `None` if no container has the logged
     /// address any more.
-    pub owner: Option<&'s AttachmentWithAccessLists>,
+    pub owner: Option<&'s AttachmentAccessProfile>,
     /// The name of `owner`, or the logged address if no name is known.
     pub owner_name: String,
     /// The other end: the client of an inbound flow, or the destination of an outbound flow.
-    pub peer: FlowClientOrDestination,
+    pub peer: FlowPeer,
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
-    pub client: Option<&'s AttachmentWithAccessLists>,
+    pub client: Option<&'s AttachmentAccessProfile>,
     /// Whether the client was a container that no longer exists: its address is in the tenant, but
     /// no container has that address now.
     pub is_client_removed: bool,
@@ -33,7 +31,7 @@ pub(super) struct DeniedFlowWithContainers<'s> {
     pub probe_packets: u64,
 }
 
-impl DeniedFlowWithContainers<'_> {
+impl AttributedDeniedFlow<'_> {
     pub fn verdict(&self) -> AccessVerdict {
         if self.flow.is_watched { AccessVerdict::Watched } else { AccessVerdict::Denied }
     }
@@ -46,10 +44,8 @@ impl DeniedFlowWithContainers<'_> {
     /// destination address.
     pub fn source_and_destination(&self) -> (IpAddr, Option<IpAddr>) {
         match &self.peer {
-            FlowClientOrDestination::Client(client) => {
-                (client.address, Some(self.flow.container_ip))
-            }
-            FlowClientOrDestination::Destination(to) => (self.flow.container_ip, to.address),
+            FlowPeer::Client(client) => (client.address, Some(self.flow.container_ip)),
+            FlowPeer::Destination(to) => (self.flow.container_ip, to.address),
         }
     }
 
@@ -65,7 +61,7 @@ impl DeniedFlowWithContainers<'_> {
 }
 
 impl CollectedDenyLogs {
-    pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
+    pub(super) fn still_denied_flows(&self) -> Vec<AttributedDeniedFlow<'_>> {
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
         for probe in self.logs.values().flat_map(|log| &log.probes) {
@@ -100,19 +96,17 @@ impl CollectedDenyLogs {
         &'s self,
         host: &'s str,
         flow: &'s LoggedFlow,
-    ) -> DeniedFlowWithContainers<'s> {
+    ) -> AttributedDeniedFlow<'s> {
         let attachments = &self.attachments;
         let tenant = &flow.tenant;
         let name_of = |ip: IpAddr| attachments.name_or_address(tenant, ip);
         let (peer, peer_name) = match flow.peer.clone() {
             LoggedPeer::Member(ip) => (attachments.client_by_address(tenant, ip), name_of(ip)),
             LoggedPeer::Outside(ip, zones) => {
-                let peer = FlowClientOrDestination::external_client(ip, &zones);
+                let peer = FlowPeer::external_client(ip, &zones);
                 let is_host = match &peer {
-                    FlowClientOrDestination::Client(client) => {
-                        client.preferred_source() == InboundSource::Host
-                    }
-                    FlowClientOrDestination::Destination(_) => false,
+                    FlowPeer::Client(client) => client.preferred_source() == InboundSource::Host,
+                    FlowPeer::Destination(_) => false,
                 };
                 let name = if is_host { InboundSource::Host.to_string() } else { ip.to_string() };
                 (peer, name)
@@ -120,7 +114,7 @@ impl CollectedDenyLogs {
             LoggedPeer::Destination { address, names, is_nearby } => {
                 let to = OutboundPeer { address, names, is_nearby };
                 let name = to.preferred_destinations().first().map(ToString::to_string);
-                (FlowClientOrDestination::Destination(to), name.unwrap_or_default())
+                (FlowPeer::Destination(to), name.unwrap_or_default())
             }
         };
 
@@ -128,7 +122,7 @@ impl CollectedDenyLogs {
             LoggedPeer::Member(ip) => Some(ip),
             _ => None,
         };
-        DeniedFlowWithContainers {
+        AttributedDeniedFlow {
             host,
             flow,
             owner: attachments.find_by_address(tenant, flow.container_ip),

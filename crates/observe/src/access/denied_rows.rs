@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlowWithContainers;
+use super::denied_flow::AttributedDeniedFlow;
 use super::deny_log::{HostDenyLog, LoggedPeer};
 use super::tenant_attachments::AccessVerdict;
 use netpipe_base::Result;
@@ -50,7 +50,7 @@ pub struct DeniedTrafficRow {
 }
 
 impl DeniedTrafficRow {
-    fn empty_for_flow(flow: &DeniedFlowWithContainers<'_>) -> Self {
+    fn empty_for_flow(flow: &AttributedDeniedFlow<'_>) -> Self {
         let traffic = flow.flow.traffic;
         let list = flow.peer.direction();
         let owner = flow.owner_name.clone();
@@ -87,7 +87,7 @@ impl DeniedTrafficRow {
         }
     }
 
-    fn add_flow(&mut self, flow: &DeniedFlowWithContainers<'_>) {
+    fn add_flow(&mut self, flow: &AttributedDeniedFlow<'_>) {
         let (from, to) = flow.source_and_destination();
         self.packets = self.packets.saturating_add(flow.flow.packets);
         self.hosts.insert(flow.host.to_owned());
@@ -134,7 +134,7 @@ impl CollectedDenyLogs {
 
     fn aggregate_rows(
         &self,
-        include: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,
+        include: impl Fn(&AttributedDeniedFlow<'_>) -> bool,
     ) -> Vec<DeniedTrafficRow> {
         let mut rows = BTreeMap::new();
         for flow in self.still_denied_flows() {

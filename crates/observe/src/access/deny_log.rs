@@ -15,7 +15,7 @@ use super::tenant_attachments::ExternalClientZone;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
-use netpipe_dns::lookup_report::{self, ClientResolvedAndRefusedNames};
+use netpipe_dns::lookup_report::{self, ClientLookupReport};
 use netpipe_registry::record::{AttachmentRecord, RECORD_VERSION, encode};
 use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{DnsAlias, TenantName};
@@ -122,7 +122,7 @@ impl HostDenyLog {
         // The host's LAN addresses tell local peers from those on the internet, and the DNS lookups
         // give names to destinations.
         let lan_addresses = access::read_host_lan_addresses_by_netlink()?;
-        let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
+        let lookups = lookup_report::query_client_lookup_reports(&ctx.state_dir);
         for tenant in tenants {
             let entries = access::read_deny_log(ctx, &tenant)?;
             log.add_router_entries(&tenant, &entries, &lan_addresses, &lookups);
@@ -147,7 +147,7 @@ impl HostDenyLog {
         tenant: &TenantName,
         entries: &[DeniedFlowLogEntry],
         lan: &HostLanAddresses,
-        lookups: &[ClientResolvedAndRefusedNames],
+        lookups: &[ClientLookupReport],
     ) {
         for container_ip in find_rate_limited_containers(entries) {
             self.limit_hits.insert((tenant.clone(), Some(container_ip)));
@@ -172,7 +172,7 @@ impl HostDenyLog {
     }
 
     /// Adds a flow for each DNS lookup that an outbound access list does not allow.
-    fn add_refused_lookups(&mut self, lookups: &[ClientResolvedAndRefusedNames]) {
+    fn add_refused_lookups(&mut self, lookups: &[ClientLookupReport]) {
         let mut connected_names = BTreeSet::new();
         for flow in &self.flows {
             for name in flow.destination_names() {
@@ -301,7 +301,7 @@ fn log_entry_to_flow(
     tenant: &TenantName,
     entry: &DeniedFlowLogEntry,
     lan: &HostLanAddresses,
-    lookups: Option<&ClientResolvedAndRefusedNames>,
+    lookups: Option<&ClientLookupReport>,
 ) -> LoggedFlow {
     let from = entry.from;
     let to = entry.to;
@@ -334,7 +334,7 @@ fn log_entry_to_flow(
 }
 
 fn refused_lookups_to_flows(
-    client_lookups: &ClientResolvedAndRefusedNames,
+    client_lookups: &ClientLookupReport,
 ) -> impl Iterator<Item = LoggedFlow> {
     client_lookups.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {

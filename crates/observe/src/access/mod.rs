@@ -30,18 +30,18 @@ use netpipe_registry::{host, keys};
 use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
-use tenant_attachments::{AttachmentWithAccessLists, TenantAttachmentIndex};
+use tenant_attachments::{AttachmentAccessProfile, TenantAttachmentIndex};
 
 pub struct CollectedDenyLogs {
     attachments: TenantAttachmentIndex,
     /// The deny logs, by host name.
     logs: BTreeMap<String, HostDenyLog>,
     /// The hosts whose logs are missing or incomplete. A host has one entry for each reason.
-    pub gaps: Vec<HostWithIncompleteDenyLog>,
+    pub gaps: Vec<DenyLogGap>,
 }
 
 #[derive(Debug, Serialize)]
-pub struct HostWithIncompleteDenyLog {
+pub struct DenyLogGap {
     pub host: String,
     pub why: String,
 }
@@ -80,7 +80,7 @@ impl CollectedDenyLogs {
     fn add_gap(&mut self, host: &str, reason: &str) {
         let host = host.to_owned();
         let reason = format!("host `{}` {reason}", escape_and_truncate(&host));
-        self.gaps.push(HostWithIncompleteDenyLog { host, why: reason });
+        self.gaps.push(DenyLogGap { host, why: reason });
     }
 
     /// Fetches the deny logs of other hosts. A host is queried if its agent is running and it has a
@@ -102,7 +102,7 @@ impl CollectedDenyLogs {
         ctx.interrupt.fail_if_interrupted()?;
 
         // A log is reported as missing only if its host has an access list.
-        for host in self.other_hosts_where(ctx, AttachmentWithAccessLists::has_access_list) {
+        for host in self.other_hosts_where(ctx, AttachmentAccessProfile::has_access_list) {
             if self.logs.contains_key(&host) {
                 continue;
             }
@@ -121,7 +121,7 @@ impl CollectedDenyLogs {
     fn other_hosts_where(
         &self,
         ctx: &Context,
-        is_selected: impl Fn(&AttachmentWithAccessLists) -> bool,
+        is_selected: impl Fn(&AttachmentAccessProfile) -> bool,
     ) -> BTreeSet<String> {
         self.attachments
             .all

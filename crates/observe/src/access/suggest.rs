@@ -9,10 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlowWithContainers;
-use super::tenant_attachments::{
-    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
-};
+use super::denied_flow::AttributedDeniedFlow;
+use super::tenant_attachments::{AccessVerdict, AttachmentAccessProfile, FlowPeer};
 use netpipe_base::command;
 use netpipe_spec::access::{
     AccessList, ListExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
@@ -51,8 +49,8 @@ pub struct AccessListSuggestion {
 
 #[derive(Default)]
 struct ServiceGroup<'a> {
-    attachments: Vec<&'a AttachmentWithAccessLists>,
-    flows: Vec<DeniedFlowWithContainers<'a>>,
+    attachments: Vec<&'a AttachmentAccessProfile>,
+    flows: Vec<AttributedDeniedFlow<'a>>,
 }
 
 impl CollectedDenyLogs {
@@ -102,9 +100,9 @@ impl CollectedDenyLogs {
 /// Returns a suggestion only if a list has `watch`, a flow was logged, or the service's Compose
 /// labels set an access list.
 fn suggest_access_lists_for_service(
-    first_attachment: &AttachmentWithAccessLists,
-    attachments: &[&AttachmentWithAccessLists],
-    flows: &[DeniedFlowWithContainers<'_>],
+    first_attachment: &AttachmentAccessProfile,
+    attachments: &[&AttachmentAccessProfile],
+    flows: &[AttributedDeniedFlow<'_>],
 ) -> Option<AccessListSuggestion> {
     let mut lists = ServiceLists::current(attachments);
     // With nothing watched and nothing logged, there is nothing to change. Lists from Compose
@@ -144,7 +142,7 @@ fn suggest_access_lists_for_service(
 
 /// Returns the command that gives the host's attachment the list `inbound`.
 fn format_host_command(
-    host: &AttachmentWithAccessLists,
+    host: &AttachmentAccessProfile,
     inbound: Option<&InboundList>,
 ) -> Option<String> {
     let network = host.record.network.as_ref()?;
@@ -159,7 +157,7 @@ struct ServiceLists {
 }
 
 impl ServiceLists {
-    fn current(attachments: &[&AttachmentWithAccessLists]) -> Self {
+    fn current(attachments: &[&AttachmentAccessProfile]) -> Self {
         let inbound_lists = attachments.iter().filter_map(|attachment| attachment.inbound.as_ref());
         let outbound_lists =
             attachments.iter().filter_map(|attachment| attachment.outbound.as_ref());
@@ -176,14 +174,14 @@ impl ServiceLists {
 
     /// Extends the lists so that they allow the logged flows, except those with a `LeftOutReason`.
     /// Returns a note for each list that does not match those flows exactly.
-    fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+    fn extend_to_allow(&mut self, flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> {
         let mut clients = Vec::new();
         let mut destinations = Vec::new();
         for denied in flows.iter().filter(|denied| LeftOutReason::of(denied).is_none()) {
             let traffic = denied.flow.traffic;
             match &denied.peer {
-                FlowClientOrDestination::Client(client) => clients.push((client, traffic)),
-                FlowClientOrDestination::Destination(to) => destinations.push((to, traffic)),
+                FlowPeer::Client(client) => clients.push((client, traffic)),
+                FlowPeer::Destination(to) => destinations.push((to, traffic)),
             }
         }
 
@@ -246,7 +244,7 @@ enum LeftOutReason {
 
 impl LeftOutReason {
     /// Returns `None` if the suggested lists should allow the flow.
-    fn of(denied: &DeniedFlowWithContainers<'_>) -> Option<Self> {
+    fn of(denied: &AttributedDeniedFlow<'_>) -> Option<Self> {
         if denied.is_only_trace_probes() {
             Some(Self::TraceProbes)
         } else if denied.flow.is_searched {
@@ -273,7 +271,7 @@ impl LeftOutReason {
         }
     }
 
-    fn format_flow(self, denied: &DeniedFlowWithContainers<'_>) -> String {
+    fn format_flow(self, denied: &AttributedDeniedFlow<'_>) -> String {
         let traffic = denied.flow.traffic;
         match self {
             // The client's real address is unknown, so just the protocol and port are shown.
@@ -285,7 +283,7 @@ impl LeftOutReason {
 
 /// Returns notes on the flows that were left out, and on the suggested entries that need a review.
 /// A note is a heading, followed by the entries that it applies to.
-fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+fn format_suggestion_caveats(flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> {
     let mut entries_by_heading: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut suggested_flows = Vec::new();
     for denied in flows {
@@ -326,12 +324,12 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
         .collect()
 }
 
-fn is_inbound_ping(denied: &DeniedFlowWithContainers<'_>) -> bool {
+fn is_inbound_ping(denied: &AttributedDeniedFlow<'_>) -> bool {
     denied.peer.direction() == AccessDirection::In
         && denied.flow.traffic == TrafficProtocolPort::Ping
 }
 
-fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String> {
+fn review_headings_for_flow(denied: &AttributedDeniedFlow<'_>) -> Vec<String> {
     let traffic = denied.flow.traffic;
     let mut headings = Vec::new();
     if is_inbound_ping(denied) {

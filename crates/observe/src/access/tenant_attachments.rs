@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::managed_network::TenantAndNatNetworkList;
+use crate::managed_network::ObservedManagedNetworks;
 use netpipe_base::Result;
 use netpipe_context::{Context, targets};
 use netpipe_plan::router::{names, tenant_snat_range};
@@ -76,12 +76,12 @@ impl ExternalClientZone {
 
 /// The other end of a connection, as seen from the container whose access list applies.
 #[derive(Debug, Clone)]
-pub enum FlowClientOrDestination {
+pub enum FlowPeer {
     Client(InboundClient),
     Destination(OutboundPeer),
 }
 
-impl FlowClientOrDestination {
+impl FlowPeer {
     /// Describes a client outside the tenant that connects to a published port.
     ///
     /// Only a client on the internet can be suggested for an access list by its own address. The
@@ -145,20 +145,20 @@ pub enum ServiceGroupKey<'a> {
 
 #[derive(Default)]
 pub struct TenantAttachmentIndex {
-    pub all: Vec<AttachmentWithAccessLists>,
+    pub all: Vec<AttachmentAccessProfile>,
     /// The index in `all` of each address's owner.
     index_by_address: BTreeMap<(TenantName, IpAddr), usize>,
     /// The container names of addresses that Docker has reserved. A stopped container keeps its
     /// address, but has no entry in `all`.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
     /// The networks whose gateway netpipe provides. They supply a container's default access lists.
-    managed_networks: TenantAndNatNetworkList,
+    managed_networks: ObservedManagedNetworks,
 }
 
 impl TenantAttachmentIndex {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut index =
-            Self { managed_networks: TenantAndNatNetworkList::read(ctx)?, ..Self::default() };
+            Self { managed_networks: ObservedManagedNetworks::read(ctx)?, ..Self::default() };
         if index.managed_networks.tenants().is_empty() {
             return Ok(index);
         }
@@ -191,7 +191,7 @@ impl TenantAttachmentIndex {
         let service = record.compose_service();
         let alias = record.aliases.first().map(|name| name.as_str());
         let name = service.or(record.container_name()).or(alias);
-        self.all.push(AttachmentWithAccessLists {
+        self.all.push(AttachmentAccessProfile {
             tenant,
             label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
             inbound: record.effective_inbound_list(&network.spec),
@@ -249,7 +249,7 @@ impl TenantAttachmentIndex {
     /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
     /// apart because they have separate access lists.
     fn qualify_duplicate_labels(&mut self) {
-        let tenant_and_label = |attachment: &AttachmentWithAccessLists| {
+        let tenant_and_label = |attachment: &AttachmentAccessProfile| {
             (attachment.tenant.clone(), attachment.label.clone())
         };
         let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
@@ -275,7 +275,7 @@ impl TenantAttachmentIndex {
     /// Adds the names of stopped containers, because a job that was denied has often exited before
     /// anybody runs `netpipe denied`.
     pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
-        let TenantAndNatNetworkList(networks) = &self.managed_networks;
+        let ObservedManagedNetworks(networks) = &self.managed_networks;
         for network in networks {
             let Some(tenant) = &network.spec.tenant else {
                 continue;
@@ -300,7 +300,7 @@ impl TenantAttachmentIndex {
         &self,
         tenant: &TenantName,
         ip: IpAddr,
-    ) -> Option<&AttachmentWithAccessLists> {
+    ) -> Option<&AttachmentAccessProfile> {
         self.all.get(*self.index_by_address.get(&(tenant.clone(), ip))?)
     }
 
@@ -318,11 +318,7 @@ impl TenantAttachmentIndex {
         name.map_or_else(|| ip.to_string(), str::to_owned)
     }
 
-    pub fn client_by_address(
-        &self,
-        tenant: &TenantName,
-        address: IpAddr,
-    ) -> FlowClientOrDestination {
+    pub fn client_by_address(&self, tenant: &TenantName, address: IpAddr) -> FlowPeer {
         let mut matching_sources = match self.find_by_address(tenant, address) {
             Some(attachment) => attachment.inbound_source_names(),
             // A stopped container is known by just its name.
@@ -336,7 +332,7 @@ impl TenantAttachmentIndex {
         if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
             matching_sources.push(InboundSource::Network(network.name.clone()));
         }
-        FlowClientOrDestination::Client(InboundClient { address, matching_sources })
+        FlowPeer::Client(InboundClient { address, matching_sources })
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {
@@ -352,7 +348,7 @@ impl TenantAttachmentIndex {
     }
 }
 
-pub struct AttachmentWithAccessLists {
+pub struct AttachmentAccessProfile {
     pub record: AttachmentRecord,
     pub tenant: TenantName,
     /// The display name: the Compose service, else the container's name, else an alias or the
@@ -363,7 +359,7 @@ pub struct AttachmentWithAccessLists {
     pub outbound: Option<OutboundList>,
 }
 
-impl AttachmentWithAccessLists {
+impl AttachmentAccessProfile {
     pub fn host(&self) -> &str {
         &self.record.owner.host
     }
@@ -400,16 +396,12 @@ impl AttachmentWithAccessLists {
 
     /// Returns what this container's current access lists would do with `traffic` from or to
     /// `peer`.
-    pub fn verdict_for(
-        &self,
-        peer: &FlowClientOrDestination,
-        traffic: TrafficProtocolPort,
-    ) -> AccessVerdict {
+    pub fn verdict_for(&self, peer: &FlowPeer, traffic: TrafficProtocolPort) -> AccessVerdict {
         let (has_entry, is_watched) = match (peer, &self.inbound, &self.outbound) {
-            (FlowClientOrDestination::Client(client), Some(list), _) => {
+            (FlowPeer::Client(client), Some(list), _) => {
                 (list.find_allowing_entry(client, traffic).is_some(), list.watch)
             }
-            (FlowClientOrDestination::Destination(to), _, Some(list)) => {
+            (FlowPeer::Destination(to), _, Some(list)) => {
                 (list.find_allowing_entry(to, traffic).is_some(), list.watch)
             }
             _ => return AccessVerdict::Allowed,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::GraphBuilder;
 use super::model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind};
 use crate::fabric;
-use crate::managed_network::TenantOrNatNetwork;
+use crate::managed_network::ObservedManagedNetwork;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
@@ -18,7 +18,7 @@ use netpipe_tenants::lookup::open_fabric_hub_netns;
 /// that have further networks.
 fn list_carried_edges(
     builder: &GraphBuilder<'_>,
-    carried_vlans: &[(GraphNode, &TenantOrNatNetwork)],
+    carried_vlans: &[(GraphNode, &ObservedManagedNetwork)],
     host: &str,
     tunnel: &str,
 ) -> Vec<GraphEdge> {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::host_list;
 use crate::list::{self, KernelLinkState};
-use crate::managed_network::TenantAndNatNetworkList;
+use crate::managed_network::ObservedManagedNetworks;
 use crate::service::AllServicesStatus;
 use model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind};
 use netpipe_base::Result;
@@ -34,7 +34,7 @@ struct GraphBuilder<'a> {
     /// The state of each link in this host's namespace, by name.
     link_states: HashMap<String, GraphElementState>,
     bridges: HashSet<String>,
-    managed_networks: &'a TenantAndNatNetworkList,
+    managed_networks: &'a ObservedManagedNetworks,
     services: &'a AllServicesStatus,
 }
 
@@ -44,7 +44,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         ctx.warn(unreadable_record.clone());
     }
 
-    let managed_networks = TenantAndNatNetworkList::read(ctx)?;
+    let managed_networks = ObservedManagedNetworks::read(ctx)?;
     let services = AllServicesStatus::read(ctx)?;
     let mut builder = GraphBuilder::new(ctx, &managed_networks, &services)?;
     let bridges = bridge::list(ctx)?;
@@ -124,7 +124,7 @@ fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
 impl<'a> GraphBuilder<'a> {
     fn new(
         ctx: &'a Context,
-        managed_networks: &'a TenantAndNatNetworkList,
+        managed_networks: &'a ObservedManagedNetworks,
         services: &'a AllServicesStatus,
     ) -> Result<Self> {
         let mut bridges = HashSet::new();

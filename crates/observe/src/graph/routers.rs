@@ -7,7 +7,7 @@ use super::GraphBuilder;
 use super::model::{
     EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind, OUTBOUND_NAT_LABEL,
 };
-use crate::managed_network::TenantOrNatNetwork;
+use crate::managed_network::ObservedManagedNetwork;
 use netpipe_context::Context;
 use netpipe_context::hints::completion;
 use netpipe_plan::router::names;
@@ -103,7 +103,7 @@ fn add_uplinks_of_nat_bridges(ctx: &Context, builder: &mut GraphBuilder<'_>) {
 }
 
 impl<'a> GraphBuilder<'a> {
-    pub(super) fn list_tenant_vlan_nodes(&self) -> Vec<(GraphNode, &'a TenantOrNatNetwork)> {
+    pub(super) fn list_tenant_vlan_nodes(&self) -> Vec<(GraphNode, &'a ObservedManagedNetwork)> {
         let networks = self.managed_networks.0.iter();
         let by_name = BTreeMap::from_iter(networks.map(|network| (network.name.as_str(), network)));
         let vlans = self.nodes.values().filter(|node| node.kind == NodeKind::Vlan);
@@ -118,7 +118,7 @@ impl<'a> GraphBuilder<'a> {
     pub(super) fn ensure_network_node(
         &mut self,
         host: &str,
-        network: &TenantOrNatNetwork,
+        network: &ObservedManagedNetwork,
         state: GraphElementState,
     ) -> Option<String> {
         let name = network.name.as_str();
@@ -152,7 +152,7 @@ impl<'a> GraphBuilder<'a> {
 
     /// If `network` is carried by a VLAN of a bridge, adds an edge from the network's node to that
     /// VLAN's node. `from` is the ID of the network's node.
-    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &TenantOrNatNetwork) {
+    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &ObservedManagedNetwork) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };
@@ -169,7 +169,7 @@ impl<'a> GraphBuilder<'a> {
         &mut self,
         from: &str,
         to: &str,
-        network: &TenantOrNatNetwork,
+        network: &ObservedManagedNetwork,
         state: GraphElementState,
     ) {
         self.edges.push(GraphEdge {

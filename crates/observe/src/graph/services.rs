@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use super::GraphBuilder;
 use super::model::{EdgeKind, GraphElementState, GraphNode, NodeKind};
-use crate::managed_network::TenantOrNatNetwork;
+use crate::managed_network::ObservedManagedNetwork;
 use crate::service::ServiceView;
 
 impl GraphBuilder<'_> {
@@ -53,7 +53,7 @@ impl GraphBuilder<'_> {
         &mut self,
         host: &str,
         service: &ServiceView,
-        network: &TenantOrNatNetwork,
+        network: &ObservedManagedNetwork,
     ) -> Option<String> {
         let network_id = format!("network:{host}/{}", network.name);
         if self.node_mut(NodeKind::Network, &network_id).is_some() {

@@ -4,7 +4,7 @@
 use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::access::{
-    LabelOrAccessListWarning, labels::find_ineffective_label_warnings, unknown_client_warnings,
+    AccessConfigWarning, labels::find_ineffective_label_warnings, unknown_client_warnings,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -51,14 +51,13 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 fn warnings_to_findings(
-    warnings: Vec<LabelOrAccessListWarning>,
+    warnings: Vec<AccessConfigWarning>,
     [doubtful_code, mistake_code]: [FindingCode; 2],
     fix: &str,
 ) -> Vec<Finding> {
-    let code_of = |warning: &LabelOrAccessListWarning| {
-        doubtful_code.replaced_if(warning.is_mistake, mistake_code)
-    };
-    let convert = |warning: LabelOrAccessListWarning| {
+    let code_of =
+        |warning: &AccessConfigWarning| doubtful_code.replaced_if(warning.is_mistake, mistake_code);
+    let convert = |warning: AccessConfigWarning| {
         code_of(&warning).finding(warning.subject, warning.text).with_fix(fix)
     };
     warnings.into_iter().map(convert).collect()

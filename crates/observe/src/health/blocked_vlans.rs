@@ -12,10 +12,10 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _, ShellCommand, command, escape_and_truncate};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::vlan_filtering;
-use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, PortVlans, VlanId, VlanSet};
-use netpipe_sys::bridge_vlan::BridgePortWithVlans;
+use netpipe_sys::bridge_vlan::PortVlanMembership;
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::raw_ip_config;
@@ -87,7 +87,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
 
     let own_vlans = vlan_filtering::list_vlan_memberships(netlink)?
         .into_iter()
-        .filter(BridgePortWithVlans::is_bridge_itself);
+        .filter(PortVlanMembership::is_bridge_itself);
     let own_vlans = BTreeMap::from_iter(own_vlans.map(|bridge| (bridge.index, bridge.vlans)));
     let mut findings = Vec::new();
     for (name, records) in &records_by_bridge {
@@ -156,9 +156,9 @@ struct BridgeCheck<'a> {
     host: &'a HostLinks<'a>,
     bridge: &'a LiveBridge,
     /// The attachments that are plugged in, by the name of their port.
-    attachments: BTreeMap<&'a str, (&'a AttachmentRecord, &'a PortWithVlansAndIsolation)>,
+    attachments: BTreeMap<&'a str, (&'a AttachmentRecord, &'a LiveBridgePort)>,
     /// The ports that lead to other machines.
-    uplinks: Vec<&'a PortWithVlansAndIsolation>,
+    uplinks: Vec<&'a LiveBridgePort>,
     /// The addresses of all the bridge's attachments, each with its access VLAN.
     recorded_addresses: BTreeSet<(Option<VlanId>, IpAddr)>,
 }
@@ -187,7 +187,7 @@ impl<'a> BridgeCheck<'a> {
         }
 
         // A tap leads to a virtual machine, or is an internal port of Open vSwitch.
-        let is_uplink = |port: &&PortWithVlansAndIsolation| {
+        let is_uplink = |port: &&LiveBridgePort| {
             let link = host.by_name.get(port.name.as_str());
             let kind = link.and_then(|link| link.kind.as_deref());
             !matches!(kind, Some("tun" | "openvswitch"))
@@ -289,12 +289,7 @@ impl<'a> BridgeCheck<'a> {
         findings
     }
 
-    fn describe_taken_vlan(
-        &self,
-        vlan: VlanId,
-        uplink: &PortWithVlansAndIsolation,
-        taker: &Link,
-    ) -> Finding {
+    fn describe_taken_vlan(&self, vlan: VlanId, uplink: &LiveBridgePort, taker: &Link) -> Finding {
         let bridge = &self.bridge.link.name;
         let place = if taker.peer_in_other_netns { " in a container" } else { "" };
         let detail = format!(
@@ -360,11 +355,11 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// Returns the uplink to which a further VLAN most likely belongs. A tunnel for one VLAN takes no other.
-    fn choose_trunk(&self) -> Option<&'a PortWithVlansAndIsolation> {
-        let has_tags = |port: &PortWithVlansAndIsolation| {
+    fn choose_trunk(&self) -> Option<&'a LiveBridgePort> {
+        let has_tags = |port: &LiveBridgePort| {
             port.vlans.as_ref().is_some_and(|vlans| !vlans.tagged.is_empty())
         };
-        let takes_more_vlans = |port: &&PortWithVlansAndIsolation| {
+        let takes_more_vlans = |port: &&LiveBridgePort| {
             has_tags(port) || !self.is_tunnel(port) || port.carries_vlan(Some(VlanId::DEFAULT))
         };
         let candidates = self.uplinks.iter().copied().filter(takes_more_vlans);
@@ -372,16 +367,12 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// A tunnel of Open vSwitch has no link.
-    fn is_tunnel(&self, uplink: &PortWithVlansAndIsolation) -> bool {
+    fn is_tunnel(&self, uplink: &LiveBridgePort) -> bool {
         let link = self.host.by_name.get(uplink.name.as_str());
         link.is_none_or(|link| links::has_owner_mark(link))
     }
 
-    fn build_vlan_addition(
-        &self,
-        uplink: &PortWithVlansAndIsolation,
-        vlan: VlanId,
-    ) -> ShellCommand {
+    fn build_vlan_addition(&self, uplink: &LiveBridgePort, vlan: VlanId) -> ShellCommand {
         let is_ovs = uplink.link.is_none();
         if !is_ovs || self.is_tunnel(uplink) {
             // Only the first link of a mesh has the tunnel's name.
@@ -403,7 +394,7 @@ impl<'a> BridgeCheck<'a> {
     fn may_be_on_host(&self, gateway: IpAddr, vlan: VlanId, clients: &[&AttachmentRecord]) -> bool {
         let client_ports = clients.iter().filter_map(|record| record.host_ifname.as_ref());
         let client_ports = BTreeSet::from_iter(client_ports.map(IfName::as_str));
-        let may_lead_to_gateway = |port: &&PortWithVlansAndIsolation| {
+        let may_lead_to_gateway = |port: &&LiveBridgePort| {
             port.vlans.is_some()
                 && port.carries_vlan(Some(vlan))
                 && !client_ports.contains(port.name.as_str())
@@ -420,6 +411,6 @@ impl<'a> BridgeCheck<'a> {
     }
 }
 
-fn is_tagged_on(port: &PortWithVlansAndIsolation, vlan: VlanId) -> bool {
+fn is_tagged_on(port: &LiveBridgePort, vlan: VlanId) -> bool {
     port.vlans.as_ref().is_none_or(|vlans| vlans.tagged.contains(vlan))
 }

@@ -10,8 +10,10 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::{file, unix_now_secs};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{Context, HostGlobalOptions};
-use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_pem_names_and_expiry};
-use netpipe_store::client_config::MemberCertsAndQuota;
+use netpipe_store::certificate::{
+    CertValiditySummary, earliest_expiry, parse_pem_validity_summaries,
+};
+use netpipe_store::client_config::StoreMemberHealthReport;
 use netpipe_store::server_flags::MAX_CONFIG_FILE_BYTES;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
@@ -34,7 +36,7 @@ struct CertificateFile {
     path: PathBuf,
     role: CertificateRole,
     /// The certificates in the file: a chain, or a bundle of CAs.
-    contents: Vec<CertNamesAndExpiry>,
+    contents: Vec<CertValiditySummary>,
     remedy: String,
 }
 
@@ -49,7 +51,7 @@ impl CertificateFile {
         Self {
             path: path.into(),
             role,
-            contents: parse_pem_names_and_expiry(&file::read_key_file(path).unwrap_or_default()),
+            contents: parse_pem_validity_summaries(&file::read_key_file(path).unwrap_or_default()),
             remedy: remedy.into(),
         }
     }
@@ -60,7 +62,7 @@ impl CertificateFile {
 
     /// Returns when the file stops working, in seconds since the Unix epoch. `presented_certs` are
     /// the certificates that this host presents, and tell which CAs of a bundle matter.
-    fn expires_at(&self, presented_certs: &[CertNamesAndExpiry]) -> Option<u64> {
+    fn expires_at(&self, presented_certs: &[CertValiditySummary]) -> Option<u64> {
         match self.role {
             CertificateRole::Ca => earliest_expiry_of_used_cas(&self.contents, presented_certs),
             CertificateRole::Identity => earliest_expiry(&self.contents),
@@ -113,7 +115,10 @@ fn has_built_in_store(ctx: &Context) -> bool {
 /// Checks the expiry of the TLS certificates that the store's members present, unless the fabric
 /// runs its own store. The members' machines may not run netpipe, so nothing may check the
 /// certificate files there. Skips this host's member, whose files are checked directly.
-pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
+pub fn check_store_server_expiry(
+    ctx: &Context,
+    members: &[StoreMemberHealthReport],
+) -> Vec<Finding> {
     if has_built_in_store(ctx) {
         return Vec::new();
     }
@@ -121,10 +126,10 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
     let local_member_files = read_local_member_cert_files(ctx);
     // This host's member is recognised by presenting exactly the chain that is in one of the local
     // files.
-    let is_local = |member: &MemberCertsAndQuota| {
+    let is_local = |member: &StoreMemberHealthReport| {
         local_member_files.iter().any(|file| file.contents == member.chain)
     };
-    let to_finding = |member: &MemberCertsAndQuota| {
+    let to_finding = |member: &StoreMemberHealthReport| {
         let (code, expiry_text) =
             classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
         let detail = format!("the certificate of the store at {} {expiry_text}", member.url);
@@ -240,8 +245,8 @@ fn parse_yaml_option_line(line: &str) -> Option<(&str, &str)> {
 /// and its renewal, so for each presented certificate only its issuer with the latest expiry
 /// counts. If no issuer matches, the bundle's CA with the latest expiry counts.
 fn earliest_expiry_of_used_cas(
-    bundle: &[CertNamesAndExpiry],
-    presented_certs: &[CertNamesAndExpiry],
+    bundle: &[CertValiditySummary],
+    presented_certs: &[CertValiditySummary],
 ) -> Option<u64> {
     let issuer_expiries = presented_certs.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
@@ -277,7 +282,7 @@ mod tests {
 
     #[test]
     fn replaced_and_unused_cas_do_not_count() {
-        let create = |name: &str, expires_at| CertNamesAndExpiry {
+        let create = |name: &str, expires_at| CertValiditySummary {
             issuer: name.into(),
             subject: name.into(),
             expires_at,

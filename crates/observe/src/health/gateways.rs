@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::thread;
 
 use netpipe_context::Context;
-use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
@@ -41,7 +41,7 @@ pub(super) fn list_gateways(record: &AttachmentRecord) -> BTreeSet<IpAddr> {
 pub(super) fn may_guest_have_gateway(
     ctx: &Context,
     bridge: &LiveBridge,
-    ports: &[&PortWithVlansAndIsolation],
+    ports: &[&LiveBridgePort],
     vlan: Option<VlanId>,
     gateway: IpAddr,
 ) -> bool {

@@ -8,7 +8,7 @@ use super::gateways::{add_docker_gateways, list_gateways, may_guest_have_gateway
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _, command, escape_and_truncate};
 use netpipe_context::{Context, links};
-use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, VlanId};
 use netpipe_sys::addr::InterfaceAddress;
@@ -113,9 +113,8 @@ impl HostView<'_> {
             .ports
             .iter()
             .partition(|port| !attached.contains(&port.name) && self.may_lead_outside(port));
-        let rides_on_bridge = |port: &PortWithVlansAndIsolation| {
-            self.underlays.get(&port.name) == Some(&bridge.link.index)
-        };
+        let rides_on_bridge =
+            |port: &LiveBridgePort| self.underlays.get(&port.name) == Some(&bridge.link.index);
         let uplinks = Vec::from_iter(uplinks.into_iter().filter(|port| !rides_on_bridge(port)));
 
         let mut clients_by_gateway =
@@ -178,7 +177,7 @@ impl HostView<'_> {
     }
 
     /// A tap leads to a virtual machine, or is an internal port of Open vSwitch.
-    fn may_lead_outside(&self, port: &PortWithVlansAndIsolation) -> bool {
+    fn may_lead_outside(&self, port: &LiveBridgePort) -> bool {
         let kind = self.links.get(port.name.as_str()).and_then(|link| link.kind.as_deref());
         !port.is_container && !matches!(kind, Some("tun" | "openvswitch" | "dummy"))
     }
@@ -188,7 +187,7 @@ impl HostView<'_> {
     fn explain_dead_uplinks(
         &self,
         bridge: &LiveBridge,
-        uplinks: &[&PortWithVlansAndIsolation],
+        uplinks: &[&LiveBridgePort],
         vlan: Option<VlanId>,
     ) -> Option<(String, String)> {
         let mut dead_links = Vec::new();

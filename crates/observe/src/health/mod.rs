@@ -246,7 +246,7 @@ fn check_host_and_store_members(
 
     thread::scope(|scope| {
         let members_thread =
-            store_config.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
+            store_config.map(|config| scope.spawn(|| config.access.fetch_member_health_reports()));
         let mut results = run_local_checks(ctx, paths, check_scope);
 
         let store_members =

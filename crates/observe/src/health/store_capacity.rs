@@ -7,12 +7,12 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_context::Context;
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_registry::keys;
-use netpipe_store::client_config::MemberCertsAndQuota;
+use netpipe_store::client_config::StoreMemberHealthReport;
 use netpipe_store::{RangeRequest, format_free_space_commands};
 
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
-pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
+pub fn check_quota_usage(ctx: &Context, members: &[StoreMemberHealthReport]) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let used_percent = members
         .iter()

@@ -10,7 +10,7 @@ use crate::finding::{Finding, FindingCode};
 use crate::tunnels::compare::TunnelFault;
 use crate::tunnels::probe::TunnelProber;
 use crate::tunnels::topology::DEFAULT_VLAN;
-use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
+use crate::tunnels::{TunnelTopologySnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::bridge::mtu_refit;
@@ -24,10 +24,10 @@ use netpipe_plan::loops::fabric_vlan_of;
 const MAX_PARALLEL_PROBES: usize = 64;
 
 pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut snapshot = TunnelAndBridgeSnapshot::default();
+    let mut snapshot = TunnelTopologySnapshot::default();
     let mut recorded_loops = Vec::new();
     if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
-        snapshot = TunnelAndBridgeSnapshot::read(ctx)?;
+        snapshot = TunnelTopologySnapshot::read(ctx)?;
         recorded_loops = recorded_loops::list_own_loops(ctx)?;
     }
     add_bridges_of_fabric(ctx, &mut snapshot)?;
@@ -42,7 +42,7 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
 }
 
 /// Adds the bridges in which the fabric carries a VLAN, where a cable can close a loop.
-fn add_bridges_of_fabric(ctx: &Context, snapshot: &mut TunnelAndBridgeSnapshot) -> Result<()> {
+fn add_bridges_of_fabric(ctx: &Context, snapshot: &mut TunnelTopologySnapshot) -> Result<()> {
     if ctx.fabric_overlay().is_none() {
         return Ok(());
     }
@@ -142,7 +142,7 @@ pub fn downgrade_unproven_silent_tunnels(
 
 fn probe_for_loops_and_broken_tunnels(
     ctx: &Context,
-    snapshot: &TunnelAndBridgeSnapshot,
+    snapshot: &TunnelTopologySnapshot,
     mut recorded_loops: Vec<RecordedLoop>,
 ) -> Vec<TunnelFault> {
     let mut probers = snapshot.local_tunnels_per_remote(ctx);
@@ -193,7 +193,7 @@ fn probe_remote(prober: &TunnelProber<'_>) -> Option<TunnelFault> {
 
 /// Returns the first of a tunnel's VLANs that the spanning tree cuts off, which no probe shows.
 fn find_vlan_fault(
-    snapshot: &TunnelAndBridgeSnapshot,
+    snapshot: &TunnelTopologySnapshot,
     prober: &TunnelProber<'_>,
 ) -> Option<TunnelFault> {
     let (bridge, _port) = prober.port.filter(|(bridge, _)| bridge.link.stp)?;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::list::ListedAttachment;
-use crate::managed_network::TenantAndNatNetworkList;
+use crate::managed_network::ObservedManagedNetworks;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
@@ -19,7 +19,7 @@ use netpipe_tenants::access::desired::AccessDirection;
 /// list.
 pub(super) fn append_access_list_metrics(
     ctx: &Context,
-    managed_networks: &TenantAndNatNetworkList,
+    managed_networks: &ObservedManagedNetworks,
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {

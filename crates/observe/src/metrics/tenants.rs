@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::access;
 use crate::conntrack_usage::RouterConntrackCounters;
 use crate::list::ListedAttachment;
-use crate::managed_network::TenantAndNatNetworkList;
+use crate::managed_network::ObservedManagedNetworks;
 use crate::stats::{InterfaceStats, OneWayTrafficStats, StatsReport};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -44,7 +44,7 @@ pub(super) fn append_metrics(
     text: &mut MetricsTextBuilder,
 ) -> Result<()> {
     append_published_ports_gauge(attachments, text);
-    let managed_networks = TenantAndNatNetworkList::read(ctx)?;
+    let managed_networks = ObservedManagedNetworks::read(ctx)?;
     access::append_access_list_metrics(ctx, &managed_networks, attachments, text);
     let tenants = collect_tenant_metrics(ctx, &managed_networks, stats, attachments)?;
     if tenants.is_empty() {
@@ -135,7 +135,7 @@ fn append_conntrack_metrics(
 
 fn collect_tenant_metrics<'a>(
     ctx: &Context,
-    managed_networks: &TenantAndNatNetworkList,
+    managed_networks: &ObservedManagedNetworks,
     stats: &'a StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {

@@ -16,7 +16,7 @@ use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId, ServiceWithBackends};
+use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceCatalogEntry, ServiceId};
 use netpipe_spec::{
     EngineProgram, NetworkName, PortMapping, PortProtocol, ServiceName, TenantName,
     escape_and_truncate, find_similar_name,
@@ -287,7 +287,7 @@ fn read_backend_states(
 
 /// Returns the addresses of the service `name`, IPv4 first. Without a record of the service, takes
 /// them from a backend's record.
-fn sorted_service_addresses(name: &ServiceName, entry: &ServiceWithBackends) -> Vec<IpAddr> {
+fn sorted_service_addresses(name: &ServiceName, entry: &ServiceCatalogEntry) -> Vec<IpAddr> {
     let mut addresses = if let Some(record) = &entry.record {
         record.addresses.clone()
     } else if let Some(backend) = entry.backends.first()
@@ -305,7 +305,7 @@ fn sorted_service_addresses(name: &ServiceName, entry: &ServiceWithBackends) -> 
 impl ServiceView {
     fn new(
         (tenant, name): ServiceId,
-        entry: ServiceWithBackends,
+        entry: ServiceCatalogEntry,
         states: &BTreeMap<AttachmentId, BackendState>,
     ) -> Self {
         let addresses = sorted_service_addresses(&name, &entry);

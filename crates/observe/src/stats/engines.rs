@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::ImageSizeAndContainers;
+use super::ImageUsage;
 use crate::cache_file;
 use netpipe_base::Result;
 use netpipe_containers::list::{ListedContainer, ListedImage};
@@ -27,13 +27,13 @@ const MIN_CONTAINERS_TO_CACHE: usize = 32;
 const CACHE_MAX_AGE: Duration = Duration::from_mins(1);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct EngineContainersAndImages {
+pub(super) struct EngineInventory {
     pub engine: String,
     pub containers: Vec<ListedContainer>,
     images: Vec<ListedImage>,
 }
 
-impl EngineContainersAndImages {
+impl EngineInventory {
     /// Queries an engine's containers and images, unless the cached response is recent and the
     /// engine's events prove that it is still valid.
     fn fetch_with_cache(
@@ -70,7 +70,7 @@ impl EngineContainersAndImages {
         Ok(listing)
     }
 
-    pub fn images_with_containers(&self) -> Vec<ImageSizeAndContainers> {
+    pub fn images_with_containers(&self) -> Vec<ImageUsage> {
         let containers_using = |image: &ListedImage| {
             self.containers
                 .iter()
@@ -81,7 +81,7 @@ impl EngineContainersAndImages {
 
         self.images
             .iter()
-            .map(|image| ImageSizeAndContainers {
+            .map(|image| ImageUsage {
                 engine: self.engine.clone(),
                 id: image.id.clone(),
                 names: image.names.clone(),
@@ -92,7 +92,7 @@ impl EngineContainersAndImages {
     }
 }
 
-type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineContainersAndImages>>;
+type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineInventory>>;
 
 pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     ctx: &Context,
@@ -104,7 +104,7 @@ pub(super) fn spawn_fetch_and_cache_containers<'scope>(
         let directory = ctx.state_dir.clone();
         let engine = socket.display().to_string();
         scope.spawn(move || {
-            EngineContainersAndImages::fetch_with_cache(engine, with_images, &directory, &interrupt)
+            EngineInventory::fetch_with_cache(engine, with_images, &directory, &interrupt)
         })
     });
     Ok(queries.collect())
@@ -131,7 +131,7 @@ fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
 pub(super) fn join_container_list_queries(
     ctx: &Context,
     queries: Vec<EngineQueryHandle<'_>>,
-) -> Vec<EngineContainersAndImages> {
+) -> Vec<EngineInventory> {
     let mut listings = Vec::new();
     for query in queries {
         match query.join() {

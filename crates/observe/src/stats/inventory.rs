@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::attachments::AttachmentsByTarget;
 use super::counter_sources::{ContainerCounterSource, CounterSourcesByContainer};
-use super::engines::EngineContainersAndImages;
+use super::engines::EngineInventory;
 use super::snapshot::{ContainerCounterSample, CounterSnapshot};
 use super::{ContainerResourceUsage, ContainerStats, InterfaceStats};
 use crate::list::attach_point_name;
 use netpipe_containers::ListedContainer;
 
 pub(super) struct ContainerInventory {
-    pub listings: Vec<EngineContainersAndImages>,
+    pub listings: Vec<EngineInventory>,
     /// Container names by id.
     names: HashMap<String, String>,
     attachments: AttachmentsByTarget,
@@ -24,7 +24,7 @@ pub(super) struct ContainerInventory {
 
 impl ContainerInventory {
     pub fn new(
-        listings: Vec<EngineContainersAndImages>,
+        listings: Vec<EngineInventory>,
         attachments: AttachmentsByTarget,
         sources: CounterSourcesByContainer,
     ) -> Self {

@@ -42,12 +42,12 @@ pub struct StatsReport {
     pub host: Option<HostStats>,
     /// The engines' images, which `netpipe stats` lists if the user named no containers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub images: Vec<ImageSizeAndContainers>,
+    pub images: Vec<ImageUsage>,
     pub containers: Vec<ContainerStats>,
 }
 
 #[derive(Debug, Serialize)]
-pub struct ImageSizeAndContainers {
+pub struct ImageUsage {
     pub engine: String,
     pub id: String,
     pub names: Vec<String>,

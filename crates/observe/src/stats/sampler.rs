@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::attachments::AttachmentsByTarget;
 use super::counter_sources::{self, CounterSourcesByContainer};
-use super::engines::{self, EngineContainersAndImages};
+use super::engines::{self, EngineInventory};
 use super::inventory::ContainerInventory;
 use super::snapshot::CounterSnapshot;
 use super::{
@@ -319,7 +319,7 @@ impl<'a> StatsSampler<'a> {
             images: inventory
                 .listings
                 .iter()
-                .flat_map(EngineContainersAndImages::images_with_containers)
+                .flat_map(EngineInventory::images_with_containers)
                 .collect(),
             containers,
         })

@@ -14,9 +14,7 @@ use super::published_port::attachment_dnat_address;
 use super::{Blockage, PathWalker, dns_client};
 use crate::access::AccessVerdict;
 use crate::access::probe_log::{self, SentTraceProbe};
-use crate::access::tenant_attachments::{
-    AttachmentWithAccessLists, ExternalClientZone, FlowClientOrDestination,
-};
+use crate::access::tenant_attachments::{AttachmentAccessProfile, ExternalClientZone, FlowPeer};
 use netpipe_base::unix_now_secs;
 use netpipe_context::Context;
 use netpipe_dns::lookup_report;
@@ -80,7 +78,7 @@ impl<'a> PathWalker<'a> {
         let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
-        let new_check = |attachment: &'a AttachmentWithAccessLists, peer| AccessListCheck {
+        let new_check = |attachment: &'a AttachmentAccessProfile, peer| AccessListCheck {
             attachment,
             peer,
             source: source_ip,
@@ -115,7 +113,7 @@ impl<'a> PathWalker<'a> {
                 is_nearby: lan_addresses.is_nearby(destination_ip),
             };
             if let Some(attachment) = attachments.find_by_address(tenant, source_ip) {
-                checks.push(new_check(attachment, FlowClientOrDestination::Destination(peer)));
+                checks.push(new_check(attachment, FlowPeer::Destination(peer)));
             }
         }
 
@@ -143,7 +141,7 @@ impl<'a> PathWalker<'a> {
         if let Some(name) = dns_name.and_then(normalize_dns_name) {
             return vec![name];
         }
-        for mut lookups in lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir) {
+        for mut lookups in lookup_report::query_client_lookup_reports(&self.ctx.state_dir) {
             if lookups.tenant == *tenant && lookups.clients.contains(&source) {
                 return Vec::from_iter(lookups.resolved.remove(&self.address).unwrap_or_default());
             }
@@ -225,8 +223,8 @@ impl<'a> PathWalker<'a> {
 /// A container whose access list applies to the connection, with the addresses and traffic as that
 /// list sees them.
 struct AccessListCheck<'a> {
-    attachment: &'a AttachmentWithAccessLists,
-    peer: FlowClientOrDestination,
+    attachment: &'a AttachmentAccessProfile,
+    peer: FlowPeer,
     source: IpAddr,
     destination: IpAddr,
     traffic: TrafficProtocolPort,
@@ -283,10 +281,10 @@ impl AccessListCheck<'_> {
 
     fn describe_peer(&self) -> String {
         match &self.peer {
-            FlowClientOrDestination::Client(client) => {
+            FlowPeer::Client(client) => {
                 format!("from `{}`", client.preferred_source())
             }
-            FlowClientOrDestination::Destination(to) => {
+            FlowPeer::Destination(to) => {
                 format!("to `{}`", join_with_commas(to.preferred_destinations()))
             }
         }
@@ -307,7 +305,7 @@ impl AccessListCheck<'_> {
     fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
         let mut ports = Vec::new();
         match &self.peer {
-            FlowClientOrDestination::Client(client) => {
+            FlowPeer::Client(client) => {
                 for entry in self.attachment.inbound.as_ref()?.entries_for_client(client) {
                     if entry.ports.is_empty() {
                         return None;
@@ -315,7 +313,7 @@ impl AccessListCheck<'_> {
                     ports.extend_from_slice(&entry.ports);
                 }
             }
-            FlowClientOrDestination::Destination(to) => {
+            FlowPeer::Destination(to) => {
                 for entry in self.attachment.outbound.as_ref()?.entries_for_destination(to) {
                     // An entry without a port allows all ports, and `?` then returns `None`.
                     ports.push(entry.ports?);
@@ -370,8 +368,7 @@ impl AccessListCheck<'_> {
     fn note_on_refused_name(&self) -> Option<String> {
         // The list may allow the connection by its address, and still refuse the DNS lookup of the
         // destination's name.
-        let is_named =
-            matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
+        let is_named = matches!(&self.peer, FlowPeer::Destination(to) if !to.names.is_empty());
         let lookup_verdict = self.attachment.verdict_for(&self.peer, TrafficProtocolPort::Lookup);
         if !is_named || lookup_verdict != AccessVerdict::Denied {
             return None;
@@ -511,17 +508,14 @@ impl<'a> AccessListsOnPath<'a> {
 /// Describes a connection from the outside address `client` through a published port, as the list
 /// of the container at `inner` sees it.
 fn build_published_port_check<'a>(
-    attachment: &'a AttachmentWithAccessLists,
+    attachment: &'a AttachmentAccessProfile,
     client: IpAddr,
     inner: SocketAddr,
     lan: &HostLanAddresses,
 ) -> AccessListCheck<'a> {
     AccessListCheck {
         attachment,
-        peer: FlowClientOrDestination::external_client(
-            client,
-            &ExternalClientZone::all_containing(lan, client),
-        ),
+        peer: FlowPeer::external_client(client, &ExternalClientZone::all_containing(lan, client)),
         source: client,
         destination: inner.ip(),
         traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),

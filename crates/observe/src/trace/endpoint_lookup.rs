@@ -10,7 +10,7 @@ use super::TraceEndpointArg;
 use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::isolation::attachment_has_address;
-use super::name_lookup::{self, AddressWithAttachment};
+use super::name_lookup::{self, ResolvedAttachmentAddress};
 use crate::tunnels::compare::attachments_likely_share_network;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -268,7 +268,7 @@ fn resolve_alias(
     topology: &HostTopology<'_>,
     alias: &Target,
     from: &TraceEndpointNetns,
-) -> Result<Vec<AddressWithAttachment>> {
+) -> Result<Vec<ResolvedAttachmentAddress>> {
     let mut answers = Vec::new();
     for record in topology.ctx.find_attachments_by_alias(alias)? {
         let first_ip = record.static_and_leased_addresses().first().map(|address| address.ip());
@@ -286,7 +286,7 @@ fn resolve_alias(
 /// error of the first replica.
 fn addresses_to_destinations(
     ctx: &Context,
-    answers: Vec<AddressWithAttachment>,
+    answers: Vec<ResolvedAttachmentAddress>,
 ) -> Result<Vec<TraceDestination>> {
     let mut destinations = Vec::new();
     let mut errors = Vec::new();

@@ -2,7 +2,7 @@
 //! layer 2 network. They cross a bridge in the tenant's router, and a tunnel of their own.
 
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
-use super::tenant_router::{OkOrBlockage, TenantAttachment};
+use super::tenant_router::{TenantAttachment, TraceStepResult};
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_plan::router::names;
@@ -42,7 +42,7 @@ impl<'a> PathWalker<'a> {
     pub(super) fn walk_through_segment_tunnel(
         &mut self,
         attachment: TenantAttachment<'_>,
-    ) -> OkOrBlockage {
+    ) -> TraceStepResult {
         let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) else {
             return Ok(());
         };

@@ -11,7 +11,7 @@ use super::{Blockage, PathWalker, describe_missing_reply};
 use netpipe_base::{Result, command};
 use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
-use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, IpFamily, SimulatedFlow};
+use netpipe_sys::firewall::{AllowRuleScope, FilterHook, IpFamily, SimulatedFlow};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{arp_probe, conntrack, forwarding, reachability, sysctl};
@@ -151,10 +151,8 @@ impl PathWalker<'_> {
         let mut flow = SimulatedFlow::new_routed(ingress_name, source, outgoing_name, self.address);
         let mut routes = direct_route::list_readable_records(self.ctx).into_iter().flatten();
         if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
-            flow.scope = AllowRuleLinksAndSubnets {
-                destination: Some(route.subnet),
-                ..AllowRuleLinksAndSubnets::default()
-            };
+            flow.scope =
+                AllowRuleScope { destination: Some(route.subnet), ..AllowRuleScope::default() };
         }
         flow
     }

@@ -13,9 +13,9 @@ use std::time::Duration;
 use super::Blockage;
 use super::endpoint::TraceEndpointNetns;
 use crate::access::tenant_attachments::TenantAttachmentIndex;
-use crate::managed_network::TenantAndNatNetworkList;
+use crate::managed_network::ObservedManagedNetworks;
 use crate::service::AllServicesStatus;
-use crate::tunnels::TunnelAndBridgeSnapshot;
+use crate::tunnels::TunnelTopologySnapshot;
 use netpipe_base::{Result, ShellCommand, command};
 use netpipe_context::{Context, links};
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
@@ -36,7 +36,7 @@ pub(super) struct HostTopology<'a> {
     pub ctx: &'a Context,
     pub host: TraceEndpointNetns,
     pub records: Vec<AttachmentRecord>,
-    pub managed_networks: TenantAndNatNetworkList,
+    pub managed_networks: ObservedManagedNetworks,
     /// The containers of all tenants, on all hosts.
     pub tenant_attachments: TenantAttachmentIndex,
     pub services: AllServicesStatus,
@@ -44,7 +44,7 @@ pub(super) struct HostTopology<'a> {
     /// and only if a traced link may be one of its ports.
     ovs_bridges: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
     /// The tunnels and their bridges, read on first use.
-    tunnels: OnceCell<TunnelAndBridgeSnapshot>,
+    tunnels: OnceCell<TunnelTopologySnapshot>,
 }
 
 /// The host's end of a container's interface, in its bridge.
@@ -119,7 +119,7 @@ impl<'a> HostTopology<'a> {
             ctx,
             host: TraceEndpointNetns::open_host(ctx)?,
             records,
-            managed_networks: TenantAndNatNetworkList::read(ctx).unwrap_or_default(),
+            managed_networks: ObservedManagedNetworks::read(ctx).unwrap_or_default(),
             tenant_attachments: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
             services: AllServicesStatus::read(ctx).unwrap_or_default(),
             ovs_bridges: OnceCell::new(),
@@ -127,8 +127,8 @@ impl<'a> HostTopology<'a> {
         })
     }
 
-    pub fn tunnels(&self) -> &TunnelAndBridgeSnapshot {
-        let read = || TunnelAndBridgeSnapshot::read(self.ctx).unwrap_or_default();
+    pub fn tunnels(&self) -> &TunnelTopologySnapshot {
+        let read = || TunnelTopologySnapshot::read(self.ctx).unwrap_or_default();
         self.tunnels.get_or_init(read)
     }
 

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::{Blockage, PathWalker};
-use crate::managed_network::TenantOrNatNetwork;
+use crate::managed_network::ObservedManagedNetwork;
 use netpipe_base::command;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::AttachmentRecord;
@@ -32,7 +32,7 @@ impl HostTopology<'_> {
         self.attachments_of(endpoint).find(|record| record.owner.ifname.as_str() == link.name)
     }
 
-    pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&TenantOrNatNetwork> {
+    pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&ObservedManagedNetwork> {
         self.managed_networks.find_by_name(record.network.as_ref()?)
     }
 

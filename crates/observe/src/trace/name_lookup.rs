@@ -17,14 +17,14 @@ use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::{Target, escape_and_truncate, join_with_commas};
 
 /// An address that a name resolves to, with the attachment that has the address.
-pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
+pub(super) type ResolvedAttachmentAddress = (IpAddr, AttachmentRecord);
 
 /// Resolves a name in the source's tenants, across all hosts.
 pub(super) fn resolve_in_tenants_of_source(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
-) -> Result<Vec<AddressWithAttachment>> {
+) -> Result<Vec<ResolvedAttachmentAddress>> {
     let dns_records = find_tenant_dns_entries(topology, name, from)?;
     match_dns_records_to_attachments(topology, dns_records.iter().collect(), from)
 }
@@ -71,7 +71,7 @@ pub(super) fn resolve_in_tenantless_networks(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
-) -> Result<Vec<AddressWithAttachment>> {
+) -> Result<Vec<ResolvedAttachmentAddress>> {
     let tables = NameTablesByTenant::read(topology.ctx)?;
     let source_subnet = topology
         .attachments_of(from)
@@ -88,7 +88,7 @@ fn match_dns_records_to_attachments(
     topology: &HostTopology<'_>,
     mut dns_records: Vec<&NameRecord>,
     from: &TraceEndpointNetns,
-) -> Result<Vec<AddressWithAttachment>> {
+) -> Result<Vec<ResolvedAttachmentAddress>> {
     if dns_records.is_empty() {
         return Ok(Vec::new());
     }

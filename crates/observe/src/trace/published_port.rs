@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use super::drop_counters::DropCounters;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::HostTopology;
-use super::tenant_router::OkOrBlockage;
+use super::tenant_router::TraceStepResult;
 use super::{Blockage, PathWalker};
 use netpipe_base::{Result, command};
 use netpipe_registry::record::AttachmentRecord;
@@ -199,7 +199,7 @@ impl<'a> PathWalker<'a> {
         &mut self,
         published: &TracedPortMapping<'a>,
         to: Option<&TraceEndpointNetns>,
-    ) -> OkOrBlockage {
+    ) -> TraceStepResult {
         let record = published.record;
         let inner = published.inner;
         let host = self.ctx.host.as_str();

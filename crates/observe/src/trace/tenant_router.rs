@@ -2,7 +2,7 @@
 //!
 //! In a routed network, each container has a veth pair straight to the router, which answers ARP
 //! for all neighbours (proxy ARP). Any other network is a VLAN of a bridge, to which the router has
-//! a link. Most steps return a blockage as the error of `OkOrBlockage`, so that `?` works.
+//! a link. Most steps return a blockage as the error of `TraceStepResult`, so that `?` works.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::fabric;
-use crate::managed_network::TenantOrNatNetwork;
+use crate::managed_network::ObservedManagedNetwork;
 use netpipe_base::{Result, command};
 use netpipe_context::tenant_snat_range;
 use netpipe_plan::router::names;
@@ -27,12 +27,12 @@ const SMALL_PING_BYTES: usize = 8;
 #[derive(Clone, Copy)]
 pub(super) struct TenantAttachment<'a> {
     pub record: &'a AttachmentRecord,
-    pub network: &'a TenantOrNatNetwork,
+    pub network: &'a ObservedManagedNetwork,
     pub tenant: &'a TenantName,
 }
 
 /// The result of one step of the path, or the blockage that stops it.
-pub(super) type OkOrBlockage<T = ()> = std::result::Result<T, Blockage>;
+pub(super) type TraceStepResult<T = ()> = std::result::Result<T, Blockage>;
 
 impl<'a> PathWalker<'a> {
     pub(super) fn to_tenant_attachment(
@@ -115,7 +115,7 @@ impl<'a> PathWalker<'a> {
     pub(super) fn require_router_link_to(
         &self,
         attachment: TenantAttachment<'_>,
-    ) -> OkOrBlockage<IfName> {
+    ) -> TraceStepResult<IfName> {
         let port = attachment.record.router_port.clone();
         let name = port.unwrap_or_else(|| names::vlan_link_ifname(&attachment.network.name));
         self.check_router_link_up(attachment, name.as_str()).map(|()| name)
@@ -125,7 +125,7 @@ impl<'a> PathWalker<'a> {
         &self,
         attachment: TenantAttachment<'_>,
         name: &str,
-    ) -> OkOrBlockage {
+    ) -> TraceStepResult {
         let Some(router) = &self.router else {
             let reason = format!("the router of tenant `{}` is missing", attachment.tenant);
             return Err(Blockage::with_repair_hint(&self.ctx.host, reason));
@@ -139,7 +139,7 @@ impl<'a> PathWalker<'a> {
         Err(Blockage::with_repair_hint(&router.name, format!("`{name}` {state}")))
     }
 
-    pub(super) fn check_router_route(&self, ip: IpAddr, link: &str) -> OkOrBlockage {
+    pub(super) fn check_router_route(&self, ip: IpAddr, link: &str) -> TraceStepResult {
         let Some(router) = &self.router else {
             return Ok(());
         };
@@ -151,7 +151,7 @@ impl<'a> PathWalker<'a> {
         Err(Blockage::with_repair_hint(&router.name, reason))
     }
 
-    fn router_bridge_or_link(&self, network: &TenantOrNatNetwork, link: IfName) -> IfName {
+    fn router_bridge_or_link(&self, network: &ObservedManagedNetwork, link: IfName) -> IfName {
         let bridge = names::layer2_bridge_ifname(&network.name);
         match &self.router {
             Some(router) if router.link_by_name(bridge.as_str()).is_some() => bridge,
@@ -210,8 +210,8 @@ impl<'a> PathWalker<'a> {
     fn walk_into_tenant_network(
         &mut self,
         source_attachment: TenantAttachment<'a>,
-        network: &'a TenantOrNatNetwork,
-    ) -> OkOrBlockage {
+        network: &'a ObservedManagedNetwork,
+    ) -> TraceStepResult {
         let ip = self.address;
         let topology = self.topology;
         let name = &network.name;
@@ -264,9 +264,9 @@ impl<'a> PathWalker<'a> {
     fn walk_to_address_without_local_attachment(
         &mut self,
         attachment: TenantAttachment<'a>,
-        network: &'a TenantOrNatNetwork,
+        network: &'a ObservedManagedNetwork,
         detail: String,
-    ) -> OkOrBlockage {
+    ) -> TraceStepResult {
         let ip = self.address;
         let name = &network.name;
 
@@ -310,7 +310,7 @@ impl<'a> PathWalker<'a> {
     pub(super) fn walk_out_of_router(
         &mut self,
         attachment: TenantAttachment<'_>,
-    ) -> OkOrBlockage<(IfName, IpAddr)> {
+    ) -> TraceStepResult<(IfName, IpAddr)> {
         let network = attachment.network;
         let ip = self.address;
         // A network created with `--internal` has no uplink.
@@ -340,7 +340,7 @@ impl<'a> PathWalker<'a> {
         &self,
         attachment: TenantAttachment<'_>,
         name: &IfName,
-    ) -> OkOrBlockage {
+    ) -> TraceStepResult {
         let state = match self.topology.host.link_by_name(name.as_str()) {
             None => "missing",
             Some(link) if !link.up => "down",
@@ -367,7 +367,7 @@ impl<'a> PathWalker<'a> {
     fn walk_from_router_to_host(
         &mut self,
         attachment: TenantAttachment<'a>,
-    ) -> OkOrBlockage<(IfName, IpAddr)> {
+    ) -> TraceStepResult<(IfName, IpAddr)> {
         let ip = self.address;
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),

@@ -21,7 +21,7 @@ use crate::tunnels::topology::{
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::{Result, command};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
-use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
@@ -369,7 +369,7 @@ impl<'a> PathWalker<'a> {
     fn explain_vlan_not_carried(
         &self,
         source_port: &TracedBridgePort,
-        uplink: &PortWithVlansAndIsolation,
+        uplink: &LiveBridgePort,
         uplink_name: &str,
     ) -> Option<Blockage> {
         let name = &source_port.bridge.name;
@@ -396,7 +396,7 @@ impl<'a> PathWalker<'a> {
         &self,
         source_port: &TracedBridgePort,
         live_bridge: &LiveBridge,
-        uplink: &PortWithVlansAndIsolation,
+        uplink: &LiveBridgePort,
     ) -> Option<Blockage> {
         let uplink_link = uplink.link.clone()?;
         if let Some(vlan) = source_port.segment.pvid()

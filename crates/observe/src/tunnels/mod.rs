@@ -16,9 +16,7 @@ use std::time::Instant;
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::loop_detection::{
-    LOOP_FIX_HINT, LiveBridge, LoopProbeWait, PortWithVlansAndIsolation,
-};
+use netpipe_host::loop_detection::{LOOP_FIX_HINT, LiveBridge, LiveBridgePort, LoopProbeWait};
 use netpipe_host::tunnel;
 use netpipe_lookup::underlay::resolve_for_tunnel_peer;
 use netpipe_registry::record::AttachmentRecord;
@@ -33,7 +31,7 @@ use topology::{TunnelEnd, TunnelTopology};
 /// The tunnels and bridge attachments of all hosts as recorded, and the live state of this host's
 /// bridges.
 #[derive(Default)]
-pub struct TunnelAndBridgeSnapshot {
+pub struct TunnelTopologySnapshot {
     pub topology: TunnelTopology,
     /// This host's bridges that have tunnels.
     pub bridges: BTreeMap<IfName, LiveBridge>,
@@ -41,7 +39,7 @@ pub struct TunnelAndBridgeSnapshot {
     ovsdb: Option<OvsdbRemote>,
 }
 
-impl TunnelAndBridgeSnapshot {
+impl TunnelTopologySnapshot {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut snapshot = Self::default();
         let mut netlink = ctx.open_host_netlink()?;
@@ -104,10 +102,7 @@ impl TunnelAndBridgeSnapshot {
         Ok(())
     }
 
-    fn find_bridge_port(
-        &self,
-        record: &TunnelRecord,
-    ) -> Option<(&LiveBridge, &PortWithVlansAndIsolation)> {
+    fn find_bridge_port(&self, record: &TunnelRecord) -> Option<(&LiveBridge, &LiveBridgePort)> {
         let bridge = self.bridges.get(record.bridge.as_ref()?)?;
         let port = bridge.uplinks().find(|port| port.name == record.name.as_str())?;
         Some((bridge, port))
@@ -195,7 +190,7 @@ pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<Tunn
 pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;
-    let is_blocked = |port: &PortWithVlansAndIsolation| {
+    let is_blocked = |port: &LiveBridgePort| {
         port.link.as_ref().is_some_and(|link| link.port_state == Some(BR_STATE_BLOCKING))
     };
 

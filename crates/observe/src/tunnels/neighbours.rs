@@ -13,7 +13,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TunnelKind, VlanId};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::{Netns, other_netns};
-use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
+use netpipe_sys::segment_probe::{ProbeEgress, probe_for_arp_reply};
 use netpipe_sys::{link, neigh};
 
 const MAX_SEARCHED_CONTAINERS: usize = 16;
@@ -68,11 +68,7 @@ impl TunnelProber<'_> {
 
         let outlet_for = |vlan| match self.port {
             Some((bridge, port)) => bridge.probe_egress(port, vlan),
-            None => ProbeLinkAndVlanTag {
-                link: &host_link,
-                tag: None,
-                protocol: host_link.vlan_protocol,
-            },
+            None => ProbeEgress { link: &host_link, tag: None, protocol: host_link.vlan_protocol },
         };
         let targets = [(None, self.remote)].into_iter().chain(targets);
         let probes = targets.filter_map(|(vlan, ip)| Some((outlet_for(vlan), as_ipv4(ip)?)));

@@ -11,10 +11,10 @@ use super::compare::{TunnelFault, mtu_change_hint};
 use super::remote_host::{self, RemoteEvidence, RemoteHostPresence, RemoteVerdict, TunnelTraffic};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_base::command;
-use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
 use netpipe_spec::{OvsdbRemote, TunnelEncapParams, TunnelKind, VlanId};
 use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
-use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
+use netpipe_sys::segment_probe::{ProbeEgress, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 
 const MAX_PROBE_TARGETS_PER_VLAN: usize = 4;
@@ -47,7 +47,7 @@ pub struct TunnelProber<'a> {
     /// The record of the tunnel's other end, if the store has one.
     pub remote_end: Option<&'a TunnelEnd>,
     /// The tunnel's bridge and its port there, through which ARP probes are sent.
-    pub port: Option<(&'a LiveBridge, &'a PortWithVlansAndIsolation)>,
+    pub port: Option<(&'a LiveBridge, &'a LiveBridgePort)>,
     /// Probers with the same start share one search of the namespaces.
     pub started_at: Instant,
     pub ovsdb: Option<&'a OvsdbRemote>,
@@ -136,7 +136,7 @@ impl TunnelProber<'_> {
         let egress_for =
             |id| bridge.probe_egress(port, VlanId::new(id).filter(|_| id != DEFAULT_VLAN));
 
-        let mut probes: Vec<(ProbeLinkAndVlanTag<'_>, _)> = Vec::new();
+        let mut probes: Vec<(ProbeEgress<'_>, _)> = Vec::new();
         for (vlan, ip) in self.remote_container_addresses() {
             if only_vlan.is_none_or(|selected| selected == vlan) {
                 probes.push((egress_for(vlan), ip));

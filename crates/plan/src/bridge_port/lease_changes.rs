@@ -1,7 +1,7 @@
 //! Works out what DHCP has changed since a port's record was written: which addresses and routes
 //! are new, renewed, expired or replaced.
 
-use super::{BridgeAndNicSnapshot, is_repair, nic_routes_to_move, reaches_gateway};
+use super::{NicPortSnapshot, is_repair, nic_routes_to_move, reaches_gateway};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
@@ -11,7 +11,7 @@ use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 /// keep growing.
 pub fn port_record_with_new_nic_config(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
     let mut new_addresses = snapshot.nic_addresses_to_move();
@@ -57,7 +57,7 @@ pub fn port_record_with_new_nic_config(
 
 /// Returns whether the IPv4 lease that the bridge took over has expired, and neither link has a new
 /// one.
-pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
+pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &NicPortSnapshot) -> bool {
     let is_lease = |address: &RawAddress| address.ip.is_ipv4() && address.lifetime.is_some();
     record.moved.as_ref().is_some_and(|moved| {
         moved.addresses.iter().any(is_lease)
@@ -73,7 +73,7 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapsh
 pub(super) fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     address: &RawAddress,
 ) -> bool {
     let is_dhcp_route_from_address =
@@ -89,7 +89,7 @@ pub(super) fn is_lease_gone_from_nic_and_bridge(
 pub(super) fn is_route_expired_or_replaced(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     route: &RawRoute,
 ) -> bool {
     has_route_expired_with_lease(record, moved, snapshot, route)
@@ -101,7 +101,7 @@ pub(super) fn is_route_expired_or_replaced(
 fn has_route_expired_with_lease(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     route: &RawRoute,
 ) -> bool {
     let (expired, valid): (Vec<_>, Vec<_>) = moved
@@ -128,7 +128,7 @@ fn came_with_lease(route: &RawRoute, address: &RawAddress) -> bool {
 /// `recorded_route`.
 fn is_route_replaced(
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     recorded_route: &RawRoute,
 ) -> bool {
     let bridge_index = snapshot.bridge.as_ref().map(|link| link.index);
@@ -158,7 +158,7 @@ fn is_route_replaced(
 /// Returns the NIC's copy of an address, if a DHCP client has renewed it there beyond the lifetime
 /// on the bridge.
 pub(super) fn find_address_renewed_on_nic<'a>(
-    snapshot: &'a BridgeAndNicSnapshot,
+    snapshot: &'a NicPortSnapshot,
     address: &RawAddress,
 ) -> Option<&'a RawAddress> {
     /// The tolerance when comparing the two lifetimes, which the kernel rounds separately.
@@ -175,7 +175,7 @@ pub(super) fn find_address_renewed_on_nic<'a>(
 /// does no harm.
 pub(super) fn was_readded_to_nic_by_dhcp(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     nic_address: &RawAddress,
 ) -> bool {
     let is_on_bridge = snapshot.is_nic_in_bridge()

@@ -31,7 +31,7 @@ use netpipe_sys::raw_ip_config::{RawAddress, RawRoute, StaticNeighbour};
 
 /// The state of a bridge and a NIC, read once so that planning needs no I/O.
 #[derive(Debug, Default)]
-pub struct BridgeAndNicSnapshot {
+pub struct NicPortSnapshot {
     pub bridge: Option<Link>,
     pub nic: Option<Link>,
     /// The addresses of the bridge and the NIC, each with its link's index.
@@ -50,7 +50,7 @@ pub struct BridgeAndNicSnapshot {
     pub is_bridge_managed: bool,
 }
 
-impl BridgeAndNicSnapshot {
+impl NicPortSnapshot {
     pub fn addresses_on_link(&self, link: Option<&Link>) -> Vec<&RawAddress> {
         filter_by_link(link, &self.addresses)
     }
@@ -103,11 +103,11 @@ struct NamedLink<'a> {
 }
 
 impl<'a> NamedLink<'a> {
-    fn bridge(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
+    fn bridge(record: &'a NicPortRecord, snapshot: &'a NicPortSnapshot) -> Self {
         Self { name: &record.bridge, link: snapshot.bridge.as_ref() }
     }
 
-    fn nic(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
+    fn nic(record: &'a NicPortRecord, snapshot: &'a NicPortSnapshot) -> Self {
         Self { name: &record.nic, link: snapshot.nic.as_ref() }
     }
 }
@@ -134,7 +134,7 @@ fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a 
 /// the routes have moved, and the timeout in seconds.
 pub fn add_nic_to_bridge_steps(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
@@ -177,7 +177,7 @@ pub fn bring_port_up_step(nic: &IfName, link: Option<&Link>) -> Option<Step> {
 /// changes.
 fn addresses_and_routes_still_on_nic(
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> MovedNicConfig {
     let mut remaining = moved.clone();
     let nic = snapshot.nic.as_ref();
@@ -194,7 +194,7 @@ fn addresses_and_routes_still_on_nic(
 fn copy_mac_ips_sysctls_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let mut steps = sysctls::copy_autoconf_sysctl_steps(moved, snapshot);
     let bridge_name = &record.bridge;
@@ -229,7 +229,7 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
 fn add_or_renew_address_step(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     recorded: &RawAddress,
 ) -> Option<Step> {
     let dev = record.bridge.clone();
@@ -261,7 +261,7 @@ fn add_or_renew_address_step(
 fn move_config_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
@@ -317,7 +317,7 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Option<Step> {
+fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &NicPortSnapshot) -> Option<Step> {
     let bridge_link = snapshot.bridge.as_ref()?;
     let port = snapshot.nic.as_ref()?;
     (bridge_link.mtu > port.mtu).then(|| {
@@ -333,7 +333,7 @@ fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Op
 /// is deleted. A route with a lifetime is not added if it has expired on the old link.
 fn push_move_route_steps(
     steps: &mut Vec<Step>,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     route: &RawRoute,
     from: NamedLink<'_>,
     to: NamedLink<'_>,
@@ -358,7 +358,7 @@ fn push_move_route_steps(
 /// the bridge.
 pub fn move_ip_config_back_to_nic_steps(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     leave_bridge: bool,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
@@ -392,10 +392,7 @@ pub fn move_ip_config_back_to_nic_steps(
 
 /// Returns the recorded addresses that the NIC lacks. An address with a lifetime gets the remaining
 /// lifetime from the bridge, and is left out if it has expired.
-fn nic_addresses_to_restore(
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-) -> Vec<RawAddress> {
+fn nic_addresses_to_restore(moved: &MovedNicConfig, snapshot: &NicPortSnapshot) -> Vec<RawAddress> {
     let mut to_restore = Vec::new();
     for recorded in &moved.addresses {
         if snapshot.find_address(snapshot.nic.as_ref(), recorded).is_some() {
@@ -418,7 +415,7 @@ fn nic_addresses_to_restore(
 fn restore_nic_route_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     let bridge = &record.bridge;
@@ -475,7 +472,7 @@ fn restore_nic_route_steps(
 /// gateway too.
 fn direct_routes_to_move_back<'a>(
     moved: &MovedNicConfig,
-    snapshot: &'a BridgeAndNicSnapshot,
+    snapshot: &'a NicPortSnapshot,
 ) -> Vec<&'a RawRoute> {
     let bridge_link = snapshot.bridge.as_ref();
     let is_from_nic = |address: &RawAddress| {
@@ -499,7 +496,7 @@ fn direct_routes_to_move_back<'a>(
 fn return_routes_and_reset_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let from = NamedLink::bridge(record, snapshot);
     let mut steps =
@@ -547,7 +544,7 @@ fn return_routes_and_reset_bridge_steps(
 
 /// Returns the NIC's connected routes, and its other routes in the order in which to add them to
 /// the bridge. Leaves out the routes from `netpipe direct-route add`.
-pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
+pub fn nic_routes_to_move(snapshot: &NicPortSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
     let addresses = snapshot.nic_addresses_to_move();
     let has_address_in =
         |subnet| addresses.iter().any(|address| address.implies_prefix_route(subnet));

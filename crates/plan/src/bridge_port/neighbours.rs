@@ -1,11 +1,11 @@
 //! Plans how a NIC's permanent and proxy neighbour entries follow its addresses.
 
-use super::{BridgeAndNicSnapshot, NamedLink, filter_by_link};
+use super::{NamedLink, NicPortSnapshot, filter_by_link};
 use crate::{HostIpConfigStep, Step};
 use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::StaticNeighbour;
 
-impl BridgeAndNicSnapshot {
+impl NicPortSnapshot {
     pub fn neighbours_on_link(&self, link: Option<&Link>) -> Vec<&StaticNeighbour> {
         filter_by_link(link, &self.neighbours)
     }
@@ -23,7 +23,7 @@ impl BridgeAndNicSnapshot {
 /// Plans giving `to` the recorded entries that it lacks, each with the MAC that it has on `from` by now.
 pub(super) fn copy_neighbour_steps(
     recorded: &[StaticNeighbour],
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     from: NamedLink<'_>,
     to: NamedLink<'_>,
 ) -> Vec<Step> {
@@ -41,7 +41,7 @@ pub(super) fn copy_neighbour_steps(
 /// The kernel would drop the entries with the link's last address, but then a rollback would not restore them.
 pub(super) fn delete_neighbour_steps(
     recorded: &[StaticNeighbour],
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     from: NamedLink<'_>,
 ) -> Vec<Step> {
     let present = recorded.iter().filter_map(|entry| snapshot.find_neighbour(from.link, entry));

@@ -1,6 +1,6 @@
 //! Decides which sysctls a bridge takes over from a NIC, and when it gets its own values back.
 
-use super::{BridgeAndNicSnapshot, is_repair};
+use super::{NicPortSnapshot, is_repair};
 use crate::{NetnsSide, Step};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::Sysctl;
@@ -100,7 +100,7 @@ fn is_autoconf_key(key: &str) -> bool {
 
 pub(super) fn copy_autoconf_sysctl_steps(
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let settings = moved.settings.iter().filter(|setting| is_autoconf_key(&setting.key));
     settings.filter_map(|setting| set_sysctl_step(snapshot, setting)).collect()
@@ -110,7 +110,7 @@ pub(super) fn copy_autoconf_sysctl_steps(
 pub(super) fn copy_tuning_sysctl_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     for setting in moved.settings.iter().filter(|setting| !is_autoconf_key(&setting.key)) {
@@ -125,13 +125,13 @@ pub(super) fn copy_tuning_sysctl_steps(
     steps
 }
 
-fn find_current<'a>(snapshot: &'a BridgeAndNicSnapshot, sysctl: &Sysctl) -> Option<&'a Sysctl> {
+fn find_current<'a>(snapshot: &'a NicPortSnapshot, sysctl: &Sysctl) -> Option<&'a Sysctl> {
     snapshot.bridge_sysctls.iter().find(|current| current.key == sysctl.key)
 }
 
 pub(super) fn restore_sysctl_steps(
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     for saved in moved.saved.iter().rev() {
@@ -148,7 +148,7 @@ pub(super) fn restore_sysctl_steps(
 }
 
 /// Plans setting a sysctl. Returns `None` if it already has that value or does not exist.
-fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, desired: &Sysctl) -> Option<Step> {
+fn set_sysctl_step(snapshot: &NicPortSnapshot, desired: &Sysctl) -> Option<Step> {
     let current = find_current(snapshot, desired)?;
     (current != desired)
         .then(|| Step::new_set_sysctl(NetnsSide::Host, desired.clone(), &current.value))

@@ -8,7 +8,7 @@ use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::step::vlan_step::VlanStep;
 use crate::{NetnsSide, Step, port_security};
 use netpipe_base::Result;
-use netpipe_lookup::attach_point::{ExistingOrMissingBridge, is_bridge_owner_mark};
+use netpipe_lookup::attach_point::{RequestedBridge, is_bridge_owner_mark};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, PortVlans, StoreId, Sysctl, VlanId};
 use netpipe_sys::link::{Link, MulticastSnooping};
@@ -109,31 +109,28 @@ pub fn disable_accept_ra_step(name: &IfName, accept_ra: Option<&str>) -> Option<
     Some(Step::new_set_sysctl(NetnsSide::Host, setting, before))
 }
 
-fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<VlanId>) {
+fn vlan_filtering_and_pvid(bridge: &RequestedBridge) -> (bool, Option<VlanId>) {
     match bridge {
         // A new bridge gets the kernel's defaults (`br_vlan_init` in net/bridge/br_vlan.c).
-        ExistingOrMissingBridge::Missing(_) => (false, VlanId::new(1)),
-        ExistingOrMissingBridge::Existing(link) => (link.vlan_filtering, link.default_pvid),
+        RequestedBridge::Missing(_) => (false, VlanId::new(1)),
+        RequestedBridge::Existing(link) => (link.vlan_filtering, link.default_pvid),
     }
 }
 
 /// Plans connecting the target to the bridge, without addresses. The bridge and its port come up
 /// before the target's end, so that the bridge forwards the target's announcements.
-pub fn attach_steps(
-    input: &LinkPlanInput<'_>,
-    bridge: &ExistingOrMissingBridge,
-) -> Result<Vec<Step>> {
+pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &RequestedBridge) -> Result<Vec<Step>> {
     let record = input.record;
     let owner = record.owner.to_string();
     let (host_ifname, _) = record.host_end()?;
 
     let mut steps = Vec::new();
     let (name, master) = match bridge {
-        ExistingOrMissingBridge::Missing(name) => {
+        RequestedBridge::Missing(name) => {
             steps.extend(create_bridge_steps(name, record.store, &owner, None, input.accept_ra));
             (name.clone(), None)
         }
-        ExistingOrMissingBridge::Existing(link) => {
+        RequestedBridge::Existing(link) => {
             steps.extend(finish_creation_steps(link, record.store, input.accept_ra)?);
             (link.name.parse()?, Some(link.index))
         }
@@ -143,7 +140,7 @@ pub fn attach_steps(
     if record.vlan.is_some() && !has_vlan_filtering {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(&name)));
     }
-    if let ExistingOrMissingBridge::Existing(link) = bridge
+    if let RequestedBridge::Existing(link) = bridge
         && record.vlan.is_some()
     {
         steps.extend(disable_mcast_snooping_step(link));
@@ -155,7 +152,7 @@ pub fn attach_steps(
     steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
         let bridge_has_flag =
-            matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.flags.contains(flag));
+            matches!(bridge, RequestedBridge::Existing(link) if link.flags.contains(flag));
         if flag.is_port_flag() {
             steps.push(Step::new_enable_bridge_flag(host_ifname, *flag));
         } else if !bridge_has_flag {

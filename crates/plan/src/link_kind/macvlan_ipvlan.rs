@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{LinkPlanInput, set_owner_mark_step};
-use crate::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
+use crate::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use crate::step::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
 use crate::{NetnsSide, Step, teardown};
 use netpipe_base::{Error, Result};
@@ -46,7 +46,7 @@ pub fn plan_link_creation(record: &AttachmentRecord, nic: &ParentNic) -> Result<
         mac: has_own_mac.then_some(record.mac),
         creation_mark: (!has_own_mac).then(|| record.owner_mark()),
         mtu: record.mtu,
-        spec: DummyOrSubinterfaceSpec::OnNic {
+        spec: NewLinkTypeSpec::OnNic {
             parent: nic_record.parent.clone(),
             mode: nic_record.mode,
             sources: nic_record.sources.clone(),

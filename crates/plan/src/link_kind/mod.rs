@@ -12,7 +12,7 @@ pub use crate::mtu::DEFAULT_MTU;
 
 use crate::step::HostToTargetVeth;
 use crate::step::ipoib_step::{IpoibChild, IpoibStep};
-use crate::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
+use crate::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::attach_point::AttachPoint;
@@ -91,7 +91,7 @@ fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
         mac: Some(record.mac),
         creation_mark: None,
         mtu: record.mtu,
-        spec: DummyOrSubinterfaceSpec::Dummy,
+        spec: NewLinkTypeSpec::Dummy,
     };
     vec![Step::AddLink(link), set_owner_mark_step(record)]
 }

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 
 use super::{LinkPlanInput, set_owner_mark_step};
 use crate::router::{NetnsConfigObject, desired_objects_for_container_port, names};
-use crate::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
+use crate::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_registry::record::AttachmentRecord;
@@ -34,7 +34,7 @@ pub fn attach_to_tenant_router_steps(
     };
 
     let mut steps = vec![
-        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(add_port),
+        RouterStepNetns::Router(router.netns.clone()).wrap_step(add_port),
         set_owner_mark_step(record),
     ];
     steps.extend(router_to_container_config_steps(record, router, &record.routed_addresses())?);
@@ -46,7 +46,7 @@ pub fn router_to_container_config_steps(
     router: &RouterAttachPoint,
     addresses: &[IpNetwork],
 ) -> Result<Vec<Step>> {
-    let router_netns = HostOrRouterNetns::Router(router.netns.clone());
+    let router_netns = RouterStepNetns::Router(router.netns.clone());
     let objects = desired_objects_for_container_port(
         require_router_port_ifname(record)?,
         addresses,

@@ -15,7 +15,7 @@ use super::names::{self, MAX_TENANTS, build_ip_network};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::segment::Segment;
-use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumbers};
+use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, TakenTenantNumbers};
 use netpipe_spec::{CarriedBy, NetworkName, NetworkSpec, TenantName, subnets_overlap};
 use netpipe_sys::firewall::IpFamily;
 
@@ -98,7 +98,7 @@ pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
 pub fn choose_tenant_number(
     tenant: &TenantName,
     networks: &[(NetworkName, NetworkRecord)],
-    tenant_numbers: &UsedOrRetiredTenantNumbers,
+    tenant_numbers: &TakenTenantNumbers,
 ) -> Result<u16> {
     let records = || networks.iter().map(|(_, record)| record);
     // The field `router` of a network's record holds its tenant's number.

@@ -9,7 +9,7 @@ use super::{allocation, names};
 use netpipe_base::Result;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_spec::{IfName, LinkKind, NetworkName};
 
 /// Returns the network's record with tenant and segment numbers that clash with none of `networks`.
@@ -18,7 +18,7 @@ pub fn with_free_tenant_and_segment_numbers(
     name: &NetworkName,
     mut record: NetworkRecord,
     networks: &[(NetworkName, NetworkRecord)],
-    tenant_numbers: &UsedOrRetiredTenantNumbers,
+    tenant_numbers: &TakenTenantNumbers,
 ) -> Result<NetworkRecord> {
     let Some(tenant) = &record.spec.tenant else {
         return Ok(record);

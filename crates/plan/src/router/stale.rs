@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StaleFlowsAndSetElements {
+pub enum StaleRouterEntries {
     /// For the table of access lists: whatever belongs to the previous owners of addresses.
-    AddressOwners(Box<VacatedAndTakenAddresses>),
+    AddressOwners(Box<AddressOwnerChanges>),
     /// For the table of services: the connections to backends that have changed.
     Flows(StaleServiceFlows),
 }
@@ -26,7 +26,7 @@ pub enum StaleFlowsAndSetElements {
 /// The container addresses that are released or get a new owner when the access lists change, and
 /// the nftables sets to purge of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VacatedAndTakenAddresses {
+pub struct AddressOwnerChanges {
     /// The addresses whose elements in `resolved_address_sets` are deleted, because containers on
     /// this host have stopped using them.
     pub ended: BTreeSet<IpAddr>,

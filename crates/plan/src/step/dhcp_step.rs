@@ -42,7 +42,7 @@ impl DhcpClientIdentity {
 
 /// A request for an address, to a DHCP server or to IPv6 routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DhcpOrSlaacRequest {
+pub struct DynamicAddressRequest {
     pub kind: LeaseKind,
     pub client: DhcpClientIdentity,
     /// The previous lease, whose address is requested again.
@@ -95,7 +95,7 @@ impl AcceptRaConfig {
 
 /// A leased address, which the kernel removes by itself when its lifetime ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AddressWithLifetimes {
+pub struct ExpiringAddress {
     pub dev: IfName,
     pub ip: IpNetwork,
     /// The address's valid lifetime in seconds.
@@ -108,9 +108,9 @@ pub struct AddressWithLifetimes {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpStep {
-    Ask(Box<DhcpOrSlaacRequest>),
+    Ask(Box<DynamicAddressRequest>),
     /// Undoes a request: releases the lease that it obtained.
-    Forget(Box<DhcpOrSlaacRequest>),
+    Forget(Box<DynamicAddressRequest>),
     Release(Box<(DhcpClientIdentity, AddressLease)>),
     /// Makes a link accept router advertisements.
     Follow(AcceptRaConfig),
@@ -118,7 +118,7 @@ pub enum DhcpStep {
     /// them.
     Ignore(AcceptRaConfig),
     /// Gives a link an address with a limited lifetime.
-    SetAddress(AddressWithLifetimes),
+    SetAddress(ExpiringAddress),
 }
 
 impl DhcpStep {
@@ -155,8 +155,8 @@ impl DhcpStep {
     }
 }
 
-fn format_address_command(address: &AddressWithLifetimes, enter: &NsenterPrefix) -> String {
-    let AddressWithLifetimes { dev, ip, replace, .. } = address;
+fn format_address_command(address: &ExpiringAddress, enter: &NsenterPrefix) -> String {
+    let ExpiringAddress { dev, ip, replace, .. } = address;
     let format_lifetime = |seconds| match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
@@ -170,7 +170,10 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &NsenterPrefix)
     run_in(enter, &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes))
 }
 
-fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &NsenterPrefix) -> String {
+fn format_udhcpc_or_rdisc6_command(
+    request: &DynamicAddressRequest,
+    enter: &NsenterPrefix,
+) -> String {
     let seconds = request.timeout_secs;
     let client = &request.client;
     let (enter, dev) = match &client.by_nic {

@@ -34,13 +34,13 @@ use ipoib_step::IpoibStep;
 use netpipe_registry::record::NetnsSide;
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac, OvsdbRemote, Sysctl};
 use netpipe_sys::firewall::BridgeAcceptRule;
-use netpipe_sys::route::RouteWithIfName;
+use netpipe_sys::route::InterfaceRoute;
 use new_link::NewTargetLink;
 use nic_subinterface_step::NicSubinterfaceStep;
 use ovs_step::OvsStep;
 use physical_nic_step::PhysicalNicStep;
 use policy_routing_step::PolicyRoutingStep;
-use router_step::{HostOrRouterNetns, RouterStep};
+use router_step::{RouterStep, RouterStepNetns};
 use tunnel_step::TunnelStep;
 use veth_step::VethStep;
 use vlan_step::VlanStep;
@@ -176,8 +176,8 @@ pub enum Step {
         ip: IpAddr,
     },
     /// Adds a route in the target.
-    AddRoute(RouteWithIfName),
-    DelRoute(RouteWithIfName),
+    AddRoute(InterfaceRoute),
+    DelRoute(InterfaceRoute),
     /// Adds firewall rules that accept a bridge's own traffic, in one transaction.
     AddRules(Vec<BridgeAcceptRule>),
     DelRules(Vec<BridgeAcceptRule>),
@@ -216,7 +216,7 @@ pub enum Step {
         addresses: Vec<IpAddr>,
     },
     /// Changes a tenant's router namespace, or the host's configuration for the routers.
-    Router(HostOrRouterNetns, Box<RouterStep>),
+    Router(RouterStepNetns, Box<RouterStep>),
     /// Changes the host's own addresses, routes or links.
     Lan(HostIpConfigStep),
     Ovs(OvsStep),
@@ -370,14 +370,16 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::{NetnsSide, NicSubinterfaceStep, Step, VlanStep};
-    use crate::step::nic_subinterface_step::{HostRouteToContainer, MacvlanOrIpvlanMode};
+    use crate::step::nic_subinterface_step::{HostRouteToContainer, SubinterfaceModeSettings};
     use netpipe_spec::{IfName, PortVlans, Sysctl};
 
     #[test]
     fn what_is_undone_twice_is_done() {
         let name: IfName = "eth1".parse().unwrap();
-        let mode_settings =
-            |mode: &str| MacvlanOrIpvlanMode { mode: mode.parse().unwrap(), sources: Vec::new() };
+        let mode_settings = |mode: &str| SubinterfaceModeSettings {
+            mode: mode.parse().unwrap(),
+            sources: Vec::new(),
+        };
         let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
 
         let steps = [

@@ -16,11 +16,11 @@ pub struct NewTargetLink {
     /// interface group derived from this alias, which identifies it until the alias is set.
     pub creation_mark: Option<String>,
     pub mtu: u32,
-    pub spec: DummyOrSubinterfaceSpec,
+    pub spec: NewLinkTypeSpec,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DummyOrSubinterfaceSpec {
+pub enum NewLinkTypeSpec {
     Dummy,
     OnNic {
         parent: IfName,
@@ -30,7 +30,7 @@ pub enum DummyOrSubinterfaceSpec {
     },
 }
 
-impl fmt::Display for DummyOrSubinterfaceSpec {
+impl fmt::Display for NewLinkTypeSpec {
     /// Formats the kind as the trailing arguments of `ip link add`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -69,8 +69,8 @@ impl NewTargetLink {
         let Self { ifname, mtu, spec, .. } = self;
         let netns = enter.netns_path();
         let parent = match spec {
-            DummyOrSubinterfaceSpec::Dummy => None,
-            DummyOrSubinterfaceSpec::OnNic { parent, .. } => Some(parent),
+            NewLinkTypeSpec::Dummy => None,
+            NewLinkTypeSpec::OnNic { parent, .. } => Some(parent),
         };
         command!("ip link add")
             .option("link", parent)

@@ -23,13 +23,13 @@ pub struct NewVlanLink {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MacvlanOrIpvlanMode {
+pub struct SubinterfaceModeSettings {
     pub mode: NicSubinterfaceMode,
     /// The source MACs that the link accepts in macvlan mode `source`.
     pub sources: Vec<Mac>,
 }
 
-impl MacvlanOrIpvlanMode {
+impl SubinterfaceModeSettings {
     /// Returns whether the kernel can change a link from this mode to `desired`. `passthru` can
     /// only be chosen at creation (`macvlan_changelink` in drivers/net/macvlan.c).
     pub fn can_change_in_place_to(&self, desired: &Self) -> bool {
@@ -80,8 +80,8 @@ pub enum NicSubinterfaceStep {
     /// Changes the mode of a macvlan or ipvlan link in the target.
     SetMode {
         name: IfName,
-        desired: MacvlanOrIpvlanMode,
-        before: MacvlanOrIpvlanMode,
+        desired: SubinterfaceModeSettings,
+        before: SubinterfaceModeSettings,
     },
     /// Adds the host's route to a container's address, and for ipvlan also a static neighbour
     /// entry.

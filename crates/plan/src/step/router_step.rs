@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 
 use crate::router::names::ROUTER_PORT_MAC;
-use crate::router::stale::StaleFlowsAndSetElements;
+use crate::router::stale::StaleRouterEntries;
 use crate::router::{DesiredOverlayLink, NetnsConfigObject};
 use crate::shaping::format_rate_limit_commands;
 use crate::step::shell_command::{
@@ -27,7 +27,7 @@ use netpipe_sys::route::static_route::StaticRoute;
 use netpipe_sys::wireguard::KernelWireguardPeer;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HostOrRouterNetns {
+pub enum RouterStepNetns {
     Host,
     /// A router's namespace, by its name in /run/netns.
     Router(String),
@@ -88,7 +88,7 @@ pub enum RouterStep {
     },
     /// Changes both chains and set elements of a table in one batch, and deletes the conntrack
     /// entries and set elements that become stale.
-    PatchTable(NftTablePatch, StaleFlowsAndSetElements),
+    PatchTable(NftTablePatch, StaleRouterEntries),
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
@@ -97,7 +97,7 @@ pub enum RouterStep {
     Exit(TenantExitRoutingStep),
 }
 
-impl HostOrRouterNetns {
+impl RouterStepNetns {
     pub fn wrap_step(&self, step: RouterStep) -> Step {
         Step::Router(self.clone(), Box::new(step))
     }
@@ -117,11 +117,11 @@ impl RouterStep {
 
     /// Returns the equivalent shell command, or a shell comment that describes a step without one.
     /// `enter` is the command prefix that runs a program in the container.
-    pub fn to_shell_command(&self, netns: &HostOrRouterNetns, enter: &NsenterPrefix) -> String {
+    pub fn to_shell_command(&self, netns: &RouterStepNetns, enter: &NsenterPrefix) -> String {
         let text = self.format_command_without_netns(enter);
         let is_comment = text.starts_with('#');
         match netns {
-            HostOrRouterNetns::Router(name) if !is_comment => {
+            RouterStepNetns::Router(name) if !is_comment => {
                 let enter = command!("ip netns exec", name);
                 join_lines(text.lines().map(|line| format!("{enter} {line}")))
             }

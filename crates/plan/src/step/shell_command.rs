@@ -10,7 +10,7 @@ use ipnetwork::IpNetwork;
 
 use crate::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
 use crate::step::{HostToTargetVeth, created_link};
-use crate::{NetnsSide, RouteWithIfName, Step};
+use crate::{InterfaceRoute, NetnsSide, Step};
 use netpipe_base::{NsenterPrefix, ShellCommand, command, split_words};
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
@@ -236,7 +236,7 @@ fn format_add_short_lived_address(enter: &NsenterPrefix, dev: &IfName, ip: IpNet
 
 fn format_route_command(
     verb: &str,
-    RouteWithIfName { dev, route }: &RouteWithIfName,
+    InterfaceRoute { dev, route }: &InterfaceRoute,
 ) -> ShellCommand {
     let tos = (route.tos != 0).then(|| format!("{:#x}", route.tos));
     let protocol = match route.protocol {

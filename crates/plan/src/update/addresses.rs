@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use ipnetwork::IpNetwork;
 
 use super::main_table_routes_from_record;
-use crate::placeholder_address::{self, PlaceholderAddressesAndRoutes};
-use crate::{NetnsSide, RouteWithIfName, Step};
+use crate::placeholder_address::{self, RequiredIpPlaceholders};
+use crate::{InterfaceRoute, NetnsSide, Step};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Sysctl};
@@ -66,7 +66,7 @@ struct AddressChanges<'a> {
     /// The IPv4 addresses that are deleted and added again, so that another becomes the primary.
     demoted: Vec<IpNetwork>,
     /// The routes whose preferred source is a resized address.
-    routes_losing_source: Vec<RouteWithIfName>,
+    routes_losing_source: Vec<InterfaceRoute>,
 }
 
 impl<'a> AddressChanges<'a> {
@@ -92,9 +92,9 @@ impl<'a> AddressChanges<'a> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
         netns_state: &NetnsSnapshot,
-    ) -> PlaceholderAddressesAndRoutes {
+    ) -> RequiredIpPlaceholders {
         let dev = &after.owner.ifname;
-        let mut placeholders = PlaceholderAddressesAndRoutes::default();
+        let mut placeholders = RequiredIpPlaceholders::default();
         for route in &self.routes_losing_source {
             placeholders.include_route(&route.dev, route.route.clone());
         }
@@ -164,7 +164,7 @@ fn find_routes_losing_source(
     dev: &IfName,
     resized: &[IpNetwork],
     netns_state: &NetnsSnapshot,
-) -> Vec<RouteWithIfName> {
+) -> Vec<InterfaceRoute> {
     let changed_link_index = netns_state.link(dev).map(|link| link.index);
     let has_placeholder = placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state);
 
@@ -185,7 +185,7 @@ fn find_routes_losing_source(
         if let Some(name) = netns_state.link_name(route.link)
             && let Ok(dev) = name.parse()
         {
-            routes.push(RouteWithIfName { dev, route: route.clone() });
+            routes.push(InterfaceRoute { dev, route: route.clone() });
         }
     }
     routes
@@ -195,7 +195,7 @@ fn find_routes_losing_source(
 /// changes. They cover the narrower of the old and new subnet, and the more specific routes within
 /// it.
 fn plan_ipv6_prefix_change_placeholder(
-    placeholders: &mut PlaceholderAddressesAndRoutes,
+    placeholders: &mut RequiredIpPlaceholders,
     old_address: IpNetwork,
     before: &AttachmentRecord,
     after: &AttachmentRecord,

@@ -14,10 +14,10 @@ use ipnetwork::IpNetwork;
 
 use crate::port_security::{self, SecuredPort};
 use crate::router::{NetnsConfigObject, desired_objects_for_container_port};
-use crate::{HostOrRouterNetns, NetnsSide, RouterStep, Step, default_routes, teardown};
+use crate::{NetnsSide, RouterStep, RouterStepNetns, Step, default_routes, teardown};
 use netpipe_base::Result;
 use netpipe_lookup::router::RouterAttachPoint;
-use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
+use netpipe_registry::record::{AttachmentRecord, SavedNetnsSettings};
 use netpipe_spec::IfName;
 use netpipe_sys::route::Route;
 
@@ -80,7 +80,7 @@ pub fn router_port_update_steps(
     port: &IfName,
     router: &RouterAttachPoint,
 ) -> RouterPortUpdateSteps {
-    let router_netns = HostOrRouterNetns::Router(router.netns.clone());
+    let router_netns = RouterStepNetns::Router(router.netns.clone());
     let [old_objects, new_objects] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
         let mut objects = desired_objects_for_container_port(
@@ -138,7 +138,7 @@ fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
 pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-) -> SavedRoutesAndSysctls {
+) -> SavedNetnsSettings {
     let mut saved = before.saved.clone();
     // Drop a saved route if a default route of `before` replaced it and none of `after` does. Any
     // other saved route stays, such as one that a DHCP lease's default route has replaced.
@@ -168,7 +168,7 @@ fn displaces(record: &AttachmentRecord, other: &Route) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::RouteWithIfName;
+    use crate::InterfaceRoute;
     use netpipe_lookup::NetnsSnapshot;
     use netpipe_sys::addr::InterfaceAddress;
     use netpipe_sys::link::Link;
@@ -254,7 +254,7 @@ mod tests {
     fn a_displaced_default_route_returns_when_the_gateway_goes() {
         let mut before = build_record("10.0.0.5/24");
         before.gateways.push("10.0.0.1".parse().unwrap());
-        before.saved.routes.push(RouteWithIfName {
+        before.saved.routes.push(InterfaceRoute {
             dev: IfName::eth_numbered(0),
             route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
         });
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(routes_and_sysctls_still_displaced(&before, &before), before.saved);
         assert_eq!(
             routes_and_sysctls_still_displaced(&before, &build_record("10.0.0.5/24")),
-            SavedRoutesAndSysctls::default()
+            SavedNetnsSettings::default()
         );
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{find_freed_addresses, main_table_routes_from_record};
-use crate::RouteWithIfName;
+use crate::InterfaceRoute;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::Route;
@@ -20,7 +20,7 @@ pub fn find_routes_to_delete_first(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
-) -> Vec<RouteWithIfName> {
+) -> Vec<InterfaceRoute> {
     let dev = &after.owner.ifname;
     let link_index = netns_state.link(dev).map(|link| link.index);
     let losses = LinkLosses::new(before, after);
@@ -32,7 +32,7 @@ pub fn find_routes_to_delete_first(
         let can_delete_and_readd =
             Some(route.link) == link_index && !route.is_proto_kernel() && !route.multipath;
         if can_delete_and_readd && losses.affects(route) {
-            stale.push(RouteWithIfName { dev: dev.clone(), route: route.clone() });
+            stale.push(InterfaceRoute { dev: dev.clone(), route: route.clone() });
         }
     }
     // `false` sorts first, so routes with a gateway go before the on-link routes that they may

@@ -30,7 +30,7 @@ use netpipe_plan::router::allocation;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AddressRange, AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkKind, NetworkName,
-    NetworkSpec, PortVlanMode, ServicesAndPorts, Target,
+    NetworkSpec, PortVlanMode, ServiceExposureLabels, Target,
 };
 use netpipe_sys::link::Link;
 
@@ -181,8 +181,8 @@ impl AddOperation<'_> {
             restrict_request_to_pool(&mut request, pool);
         }
 
-        let services_and_ports = &labels.services_and_ports?;
-        let mut record = self.attach_with_services(request, &network.spec, services_and_ports)?;
+        let service_exposure = &labels.service_exposure?;
+        let mut record = self.attach_with_services(request, &network.spec, service_exposure)?;
         drop(nat_lock);
         save_compose_identity(ctx, &mut record, identity.compose);
         Ok(Connection { record, ipam_result })
@@ -280,7 +280,7 @@ impl AddOperation<'_> {
         &mut self,
         mut request: AttachRequest,
         network: &NetworkSpec,
-        services_and_ports: &ServicesAndPorts,
+        service_exposure: &ServiceExposureLabels,
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
         // CNI does not say whether more networks will follow. So treat this network as the
@@ -288,7 +288,7 @@ impl AddOperation<'_> {
         let is_last_network = true;
         let other_links = service_labels::add_services_and_ports_to_request(
             ctx,
-            services_and_ports,
+            service_exposure,
             &mut request,
             network,
             is_last_network,

@@ -24,7 +24,7 @@ use super::config::{CniConfig, CniConfigMap, deserialize_json_value_of_key};
 use super::host_local::HostLocalConfig;
 use super::ipam::parse_requested_ips;
 use super::reference_keys::{
-    ReferencePluginOptions, UplinkOrSysfsDeviceSelector, find_ifname_of_sysfs_device,
+    HostInterfaceSelector, ReferencePluginOptions, find_ifname_of_sysfs_device,
 };
 use super::result::{CniIpConfig, CniResult, CniRoute};
 use crate::options::{PluginNetworkOptions, set_or_fail_if_present};
@@ -200,10 +200,10 @@ impl<'a> CniNetworkOptions<'a> {
     fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
         match &self.keys.link_selector {
             None => self.require_named_link(),
-            Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)) => {
+            Some(HostInterfaceSelector::SysfsDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
-            Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)) => {
+            Some(HostInterfaceSelector::OnUplink(kind)) => {
                 let Some(name) = engine_host::find_default_route_interface(ctx)? else {
                     let error =
                         Error::not_found("there is no `master`, and the host has no default route");

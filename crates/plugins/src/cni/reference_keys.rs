@@ -58,7 +58,7 @@ const DEFAULT_VLAN: u16 = 1;
 
 /// Selects a host interface that the configuration does not name directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum UplinkOrSysfsDeviceSelector {
+pub(crate) enum HostInterfaceSelector {
     /// Attaches the container through a link of this kind, on the interface that has the host's
     /// default route.
     OnUplink(LinkKind),
@@ -79,7 +79,7 @@ pub struct HostGatewayOptions {
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
     /// How to find the link, if the configuration does not name it.
-    pub link_selector: Option<UplinkOrSysfsDeviceSelector>,
+    pub link_selector: Option<HostInterfaceSelector>,
     /// Whether the link was selected by keys of the `macvlan`, `ipvlan`, `vlan` or `host-device`
     /// plugin, which put the container on a physical LAN.
     pub is_on_lan: bool,
@@ -154,9 +154,7 @@ impl ReferencePluginOptions {
         // Use the hardware device only if no other key names the link, because Multus adds
         // `pciBusID` to the configuration of any plugin that has a device.
         self.link_selector = match implied_plugin {
-            ImpliedPlugin::NicBased => {
-                Some(UplinkOrSysfsDeviceSelector::OnUplink(macvlan_or_ipvlan))
-            }
+            ImpliedPlugin::NicBased => Some(HostInterfaceSelector::OnUplink(macvlan_or_ipvlan)),
             ImpliedPlugin::Bridge | ImpliedPlugin::Unknown => device_selector,
         };
         if self.link_selector.is_some() {
@@ -308,7 +306,7 @@ fn take_nic_link(
 fn take_device_selector(
     section: &mut CniConfigMap,
     device: Option<&str>,
-) -> Result<Option<UplinkOrSysfsDeviceSelector>> {
+) -> Result<Option<HostInterfaceSelector>> {
     let kernel_path: Option<PathBuf> = take_typed_key(section, "kernelpath")?;
     let pci_id: Option<String> = take_typed_key(section, "pciBusID")?;
 
@@ -318,7 +316,7 @@ fn take_device_selector(
         (None, None, Some(id)) => ("pciBusID", device_sysfs_path(&id)),
         (None, None, None) => return Ok(None),
     };
-    Ok(Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)))
+    Ok(Some(HostInterfaceSelector::SysfsDevice(key, path)))
 }
 
 fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {

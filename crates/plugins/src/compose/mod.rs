@@ -21,7 +21,7 @@ use netpipe_spec::{
     ComposeName, DeclaredNetworkResources, comma_list_or_dash, reservation_label_to_env_name,
 };
 use netpipe_tenants::compose_provider::{self, addresses, release};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, lock_all_claims_on_host};
+use netpipe_tenants::object_claims::{SharedObjectName, lock_all_claims_on_host};
 
 /// One line of the provider's output to Compose.
 pub enum ProviderMessage {
@@ -179,17 +179,17 @@ pub fn dry_run_down(
 
     let mut objects = release::list_objects_to_remove(ctx, record)?;
     if release::describe_guard_of_others(ctx, record)?.is_some() {
-        objects.retain(|object| !matches!(object, NetworkBridgeOrTunnelName::Network(_)));
+        objects.retain(|object| !matches!(object, SharedObjectName::Network(_)));
     }
     commands.extend(objects.iter().map(format_delete_command));
     Ok(commands)
 }
 
-pub fn format_delete_command(object: &NetworkBridgeOrTunnelName) -> String {
+pub fn format_delete_command(object: &SharedObjectName) -> String {
     match object {
-        NetworkBridgeOrTunnelName::Tunnel(name) => command!("netpipe tunnel del", name),
-        NetworkBridgeOrTunnelName::Network(name) => command!("netpipe network del", name),
-        NetworkBridgeOrTunnelName::Bridge(name) => command!("netpipe bridge del", name),
+        SharedObjectName::Tunnel(name) => command!("netpipe tunnel del", name),
+        SharedObjectName::Network(name) => command!("netpipe network del", name),
+        SharedObjectName::Bridge(name) => command!("netpipe bridge del", name),
     }
     .to_string()
 }

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use netpipe_spec::options::{DriverOptions, SettableOptions};
 use netpipe_spec::{
-    BridgeOptions, NetworkAddOptions, OptionSpelling, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    BridgeOptions, NetworkAddOptions, OptionSpelling, TunnelEncapOptions, TunnelLinkOptions,
     collect_given_option_values,
 };
 
@@ -82,7 +82,7 @@ impl CliToComposeOptionRenames for NetworkAddOptions {
 
 impl CliToComposeOptionRenames for TunnelEncapOptions {}
 
-impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
+impl CliToComposeOptionRenames for TunnelLinkOptions {
     const OMITTED_OPTIONS: &str = "bridge vlan trunk no-learning";
     #[rustfmt::skip]
     const OVERRIDES: &[OptionOverride] = &[

@@ -12,10 +12,10 @@ use netpipe_base::{Error, Result, ShellCommand, command};
 use netpipe_spec::{
     BridgeOptions, DeclaredNetworkResources, IfName, IpReservationSpec, LinkSpec,
     NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, OptionSpelling, OptionSyntax,
-    ProviderBridge, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKind, TunnelSpec,
-    TunnelTos, TunnelTtl, VlanId, format_as_shell_options,
+    ProviderBridge, TunnelEncapOptions, TunnelKind, TunnelLinkOptions, TunnelSpec, TunnelTos,
+    TunnelTtl, VlanId, format_as_shell_options,
 };
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
+use netpipe_tenants::object_claims::SharedObjectName;
 
 /// The options of a service. `metadata` returns the help text of each.
 #[derive(Debug, Clone, Args)]
@@ -52,7 +52,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
     #[command(flatten)]
-    tunnel_link_args: CliOptionsParsedFromCompose<TunnelBridgeAndIpOptions>,
+    tunnel_link_args: CliOptionsParsedFromCompose<TunnelLinkOptions>,
     // Declare `in` and `out` only to reject them: Compose silently drops undeclared options.
     /// Not supported: declare a network with access lists through `driver: netpipe`
     #[arg(long = "in", value_name = "LIST")]
@@ -75,7 +75,7 @@ impl ProviderOptions {
         match words.find(|word| matches!(*word, "bridge" | "network" | "tunnel")) {
             Some("bridge") => with_renamed_options::<BridgeOptions>(spelling),
             Some("network") => with_renamed_options::<NetworkAddOptions>(spelling),
-            _ => with_renamed_options::<TunnelBridgeAndIpOptions>(spelling),
+            _ => with_renamed_options::<TunnelLinkOptions>(spelling),
         }
     }
 
@@ -225,8 +225,8 @@ fn format_name_value_pairs<T: std::fmt::Display>(
 pub fn format_add_commands(
     service: &ProviderOptions,
     declared: &DeclaredNetworkResources,
-) -> Vec<(NetworkBridgeOrTunnelName, ShellCommand)> {
-    use NetworkBridgeOrTunnelName::{Bridge, Network, Tunnel};
+) -> Vec<(SharedObjectName, ShellCommand)> {
+    use SharedObjectName::{Bridge, Network, Tunnel};
 
     let mut commands = Vec::new();
     if let Some(bridge) = &declared.bridge {
@@ -240,7 +240,7 @@ pub fn format_add_commands(
 
     if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &declared.tunnel {
         let encap_options = format_as_shell_options(&service.tunnel_encap_args.options);
-        let link_options = format_as_shell_options(&TunnelBridgeAndIpOptions {
+        let link_options = format_as_shell_options(&TunnelLinkOptions {
             no_learning: !tunnel.learning,
             bridge: tunnel.bridge.clone(),
             vlan: tunnel.vlan,

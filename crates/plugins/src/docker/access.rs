@@ -19,7 +19,7 @@ use netpipe_base::{Error, Result, command, lock_ignoring_poison};
 use netpipe_containers::{Container, EngineLabels};
 use netpipe_containers::{StartingContainer, read_labels_of_starting_containers, runc_init};
 use netpipe_context::Context;
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::access::AccessList;
 use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
 use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_and_truncate};
@@ -116,7 +116,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     Ok(Some(JoiningContainer {
         starting,
         cookie: netns.cookie()?,
-        offer: parsed_labels.services_and_ports,
+        offer: parsed_labels.service_exposure,
     }))
 }
 
@@ -255,13 +255,13 @@ impl JoinCall<'_> {
     ) -> Result<()> {
         let labels = &starting.container.labels;
         let names = self.collect_dns_names(starting);
-        let dns = ContainerDnsNamesAndServers {
+        let dns = ContainerDnsSettings {
             // A Compose service's name is recorded as such only if it is among the container's
             // names.
             service: compose_dns_alias(labels).filter(|name| names.contains(name)),
             compose: compose_project_and_service(labels),
             names,
-            ..ContainerDnsNamesAndServers::default()
+            ..ContainerDnsSettings::default()
         };
         let compose_identity = starting.container.compose_identity();
 

@@ -25,7 +25,7 @@ use netpipe_host::dns::server::{
     find_usable_netpipe_nameserver, is_disabled_by_label, is_dns_enabled_on_host, needs_netpipe_dns,
 };
 use netpipe_host::dns::{bypass_guard, server};
-use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsSettings};
 use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 
@@ -93,7 +93,7 @@ pub fn set_up_after_join(
 pub(super) fn collect_container_names_and_servers(
     container: &Container,
     endpoint: &ContainerEndpoint,
-) -> ContainerDnsNamesAndServers {
+) -> ContainerDnsSettings {
     let mut names: Vec<_> =
         [container.id.get(..runc_init::SHORT_ID_LEN), container.hostname.as_deref()]
             .into_iter()
@@ -104,7 +104,7 @@ pub(super) fn collect_container_names_and_servers(
     let service = container.labels.get(labels::COMPOSE_SERVICE_LABEL);
     let service = service.filter(|name| endpoint.aliases.contains(name));
 
-    ContainerDnsNamesAndServers {
+    ContainerDnsSettings {
         names,
         service: service.and_then(|name| name.parse().ok()),
         compose: labels::compose_project_and_service(&container.labels),
@@ -156,11 +156,11 @@ fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Contai
     !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
 }
 
-fn initial_dns_settings(container: &Container) -> ContainerDnsNamesAndServers {
-    ContainerDnsNamesAndServers {
+fn initial_dns_settings(container: &Container) -> ContainerDnsSettings {
+    ContainerDnsSettings {
         servers: container.dns.clone(),
         compose: labels::compose_project_and_service(&container.labels),
-        ..ContainerDnsNamesAndServers::default()
+        ..ContainerDnsSettings::default()
     }
 }
 

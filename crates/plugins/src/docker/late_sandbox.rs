@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::endpoint::{NetworkOrEndpointRequest, find_accessible_netns_path};
+use super::endpoint::{DockerDriverRequest, find_accessible_netns_path};
 use super::{DockerDriver, dns, records};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::StartingContainer;
@@ -47,7 +47,7 @@ static WAITING_LINKS: Mutex<Vec<WaitingLink>> = Mutex::new(Vec::new());
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,
-    request: NetworkOrEndpointRequest,
+    request: DockerDriverRequest,
 ) -> Result<()> {
     // If the container's namespace did not exist at `Join`, the endpoint has no usable namespace
     // path.
@@ -86,7 +86,7 @@ struct Sandbox {
 /// Waits for the container's namespace, and sets it up. Gives up silently on any failure.
 fn await_sandbox_and_set_up(
     driver: &DockerDriver,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
     record: &AttachmentRecord,
 ) {
     let ctx = driver.settings.build_context(StoreAccessMode::Report, Interrupt::default());

@@ -52,7 +52,7 @@ use netpipe_context::records::membership::{FabricFileName, STORE_SWITCH_LOCK};
 use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TIMEOUT_AT_BOOT};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_dns::DockerEndpointFiles;
-use netpipe_plan::RouteWithIfName;
+use netpipe_plan::InterfaceRoute;
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
@@ -144,7 +144,7 @@ pub struct DockerDriver {
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
     /// For each joining endpoint, the routes of other links that were temporarily removed because
     /// they conflict with its addresses.
-    displaced_routes: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
+    displaced_routes: Mutex<BTreeMap<String, Vec<InterfaceRoute>>>,
     /// The gateways that only keep a subnet's first address free while Docker creates a network.
     placeholder_gateways: gateway::PlaceholderGateways,
     /// When the driver started. `pending` does not list networks whose creation began before that
@@ -597,7 +597,7 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
     }
 }
 
-fn parse_endpoint_request(body: &Value) -> Result<endpoint::NetworkOrEndpointRequest> {
+fn parse_endpoint_request(body: &Value) -> Result<endpoint::DockerDriverRequest> {
     deserialize_request(body)
 }
 

@@ -36,7 +36,7 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
 use netpipe_tenants::object_claims::{
-    NetworkBridgeOrTunnelName, ObjectUser, release_and_delete_if_last_user,
+    ObjectUser, SharedObjectName, release_and_delete_if_last_user,
 };
 
 /// The placeholder in the `users` of a newly registered network, until its first pool is recorded.
@@ -517,7 +517,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     for (name, record) in registry.network_records()? {
         if record.users == [NetworkRecord::PLACEHOLDER_USER] {
             // No lock is needed, because store transactions serialize changes to a network's users.
-            let object = NetworkBridgeOrTunnelName::Network(name);
+            let object = SharedObjectName::Network(name);
             let user = ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into());
             let is_creator = false;
             // A conflict means that the network is still in use, so it stays for now.

@@ -18,8 +18,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::endpoint::{
-    NetworkOrEndpointRequest, not_the_gateway_error, parse_port_bindings,
-    retry_after_deleting_stale,
+    DockerDriverRequest, not_the_gateway_error, parse_port_bindings, retry_after_deleting_stale,
 };
 use super::port_bindings::{self, RequestedPort};
 use super::{DockerDriver, records, service_labels};
@@ -50,7 +49,7 @@ const NO_PROXY_6TO4_OPTION: &str = "com.docker.network.driver.private.no_proxy_6
 pub(super) fn program_external_connectivity(
     driver: &DockerDriver,
     ctx: &Context,
-    request: NetworkOrEndpointRequest,
+    request: DockerDriverRequest,
 ) -> Result<()> {
     let endpoint = &request.endpoint;
     let bindings = parse_port_bindings(&request)?;

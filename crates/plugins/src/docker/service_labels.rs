@@ -32,14 +32,14 @@ use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, agent};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_plan::step::policy_routing_step;
-use netpipe_plan::{RouteWithIfName, Step};
+use netpipe_plan::{InterfaceRoute, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::{
     PUBLISH_LABEL, declares_service_backend, merge_published_ports, prefix_error_with_label,
 };
 use netpipe_spec::{
-    BackendHealth, NetworkSpec, PortMapping, RouteSpec, ServicesAndPorts, Target,
+    BackendHealth, NetworkSpec, PortMapping, RouteSpec, ServiceExposureLabels, Target,
     escape_and_truncate,
 };
 use netpipe_sys::netns::Netns;
@@ -49,7 +49,7 @@ use netpipe_tenants::services;
 pub(super) struct JoiningContainer {
     pub starting: StartingContainer,
     pub cookie: u64,
-    pub offer: Result<ServicesAndPorts>,
+    pub offer: Result<ServiceExposureLabels>,
 }
 
 /// Returns the records of the links of the container `container_id`, other than `record`.
@@ -159,8 +159,8 @@ fn choose_share_of_joining_link(
     record: &AttachmentRecord,
     starting: &StartingContainer,
     other_links: &[AttachmentRecord],
-    offer: &ServicesAndPorts,
-) -> Result<ServicesAndPorts> {
+    offer: &ServiceExposureLabels,
+) -> Result<ServiceExposureLabels> {
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let other_links_with_networks = OtherContainerLink::from_records(ctx, other_links)?;
     Ok(if will_join_more_networks(starting, other_links) {
@@ -176,7 +176,7 @@ fn remember_new_services(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
-    share: &ServicesAndPorts,
+    share: &ServiceExposureLabels,
 ) -> Result<()> {
     let new_services =
         services::allocate::find_missing_services(ctx, record.network.as_ref(), &share.services)?;
@@ -237,7 +237,7 @@ fn add_services_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
     other_links: &[AttachmentRecord],
-    share: &ServicesAndPorts,
+    share: &ServiceExposureLabels,
     health: BackendHealth,
 ) -> Result<AttachmentRecord> {
     if share.is_empty() {
@@ -339,7 +339,7 @@ fn add_reply_and_service_routes(
         let dev = record_with_current_name.owner.ifname.clone();
         let route = (*spec).into();
         if !open_target.netns_state.has_route(&dev, &route) {
-            steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
+            steps.push(Step::AddRoute(InterfaceRoute { dev, route }));
         }
     }
 
@@ -373,7 +373,7 @@ pub(super) fn remove_service_routes_during_join(
         {
             let dev = name.parse()?;
             let route = route.clone();
-            displaced.push(RouteWithIfName { dev, route });
+            displaced.push(InterfaceRoute { dev, route });
         }
     }
 
@@ -429,7 +429,7 @@ pub(super) fn move_services_and_ports_to(
         return Ok(());
     };
 
-    let share = ServicesAndPorts {
+    let share = ServiceExposureLabels {
         services: source_link.service_names(),
         ports: source_link.labelled_ports.clone(),
     };
@@ -493,7 +493,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
     let labels = labels.parse();
     // Ignore invalid labels here: the agent reports them along with other labels that have no
     // effect.
-    let offer = labels.services_and_ports.unwrap_or_default();
+    let offer = labels.service_exposure.unwrap_or_default();
 
     let target = Target::Container(container.name.clone());
     let _lock = ctx.lock_target(&target)?;

@@ -41,7 +41,7 @@ use netpipe_tenants::{ConvergeScope, converge};
 const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-pub struct UnsyncedContainersAndEndpoints {
+pub struct DockerSyncBacklog {
     /// The containers that need [`DockerDriver::sync_container`].
     pub containers: BTreeSet<String>,
     /// The IDs of the endpoints that no listed container has, and whose link was never seen in a
@@ -63,9 +63,9 @@ pub(super) struct UnclaimedCheck {
 
 /// Compares the attachment records with Docker's container list. Does not query Docker if the host
 /// has no endpoints.
-pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAndEndpoints> {
+pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerSyncBacklog> {
     if !has_docker_endpoints(ctx)? {
-        return Ok(UnsyncedContainersAndEndpoints::default());
+        return Ok(DockerSyncBacklog::default());
     }
 
     let filter = None;
@@ -96,7 +96,7 @@ fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
 fn diff_records_and_containers(
     records: &[AttachmentRecord],
     listed: &[ListedContainer],
-) -> UnsyncedContainersAndEndpoints {
+) -> DockerSyncBacklog {
     let mut containers_by_endpoint = HashMap::new();
     let mut containers_by_name = HashMap::new();
     for container in listed {
@@ -106,7 +106,7 @@ fn diff_records_and_containers(
         }
     }
 
-    let mut diff = UnsyncedContainersAndEndpoints::default();
+    let mut diff = DockerSyncBacklog::default();
     for record in records {
         let recorded_name = record.owner.target.to_string();
         let endpoint = endpoint_id_of_attachment(record);

@@ -38,8 +38,8 @@ use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, Engine
 use netpipe_spec::labels::{guess_access_label_from_typo, requests_discovery_api_access};
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, ContainerLabels,
-    DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
-    escape_and_truncate,
+    DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServiceExposureLabels, Sysctl,
+    Target, escape_and_truncate,
 };
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_sys::signal::Interrupt;
@@ -246,7 +246,7 @@ fn connect_and_apply_labels(
         None => Container::placeholder_for_unreadable(&netavark_request.container_id),
     };
 
-    let offer = &container.labels.parse().services_and_ports?;
+    let offer = &container.labels.parse().service_exposure?;
     let record = create_link(ctx, netavark_request, target.clone(), &container, offer, warn);
     // The bridge may have been created just now for this container, and must not stay behind if the
     // start fails.
@@ -324,7 +324,7 @@ fn create_link(
     netavark_request: &ContainerRequest,
     target: Target,
     container: &Container,
-    offer: &ServicesAndPorts,
+    offer: &ServiceExposureLabels,
     warn: WarningPrinter<'_>,
 ) -> Result<AttachmentRecord> {
     let args = build_container_attach_args(netavark_request, container, warn)?;

@@ -23,7 +23,7 @@ use netpipe_spec::labels::{
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, ContainerLabels,
-    LinkArg, NetworkName, NetworkSpec, PortMapping, ServicesAndPorts, StaticAddress, Target,
+    LinkArg, NetworkName, NetworkSpec, PortMapping, ServiceExposureLabels, StaticAddress, Target,
 };
 use netpipe_tenants::ipam::network;
 
@@ -36,14 +36,13 @@ pub(super) struct OciHookLabels<'l> {
     lines: Vec<(usize, &'l str)>,
     /// The addresses in `netpipe.address`, for the networks that the container's devices select.
     addresses: Vec<StaticAddress>,
-    pub offer: ServicesAndPorts,
+    pub offer: ServiceExposureLabels,
     pub lists: AccessLists,
 }
 
 impl<'l> OciHookLabels<'l> {
     pub fn parse(labels: &'l BTreeMap<String, String>) -> Result<Self> {
-        let ContainerLabels { lists, services_and_ports: offer, .. } =
-            ContainerLabels::parse(labels);
+        let ContainerLabels { lists, service_exposure: offer, .. } = ContainerLabels::parse(labels);
         let lists = lists?;
         for (name, value) in labels.iter().filter(|(name, _)| is_netpipe_label(name)) {
             check_known_name_and_bool_value(name, value)?;
@@ -170,7 +169,7 @@ fn build_network_request(
 /// a port fits no link, unless a Docker network may still take it.
 pub(super) fn add_services_and_ports_to_requests(
     ctx: &Context,
-    offer: &ServicesAndPorts,
+    offer: &ServiceExposureLabels,
     starting: &StartingContainer,
     requests: &mut [AttachRequest],
 ) -> Result<()> {
@@ -234,7 +233,7 @@ impl NewLink<'_> {
     /// `served_links` has.
     fn take_share(
         &mut self,
-        offer: &ServicesAndPorts,
+        offer: &ServiceExposureLabels,
         served_links: &[OtherContainerLink],
         is_multihomed: bool,
     ) -> Result<()> {

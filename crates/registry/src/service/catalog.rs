@@ -76,7 +76,7 @@ impl BackendState {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct ServiceWithBackends {
+pub struct ServiceCatalogEntry {
     /// The service's record. `None` if the store has lost the record and no backend's host has
     /// republished it yet.
     pub record: Option<ServiceRecord>,
@@ -88,7 +88,7 @@ pub struct ServiceWithBackends {
 /// address that another host has just released.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceCatalog {
-    pub services: BTreeMap<ServiceId, ServiceWithBackends>,
+    pub services: BTreeMap<ServiceId, ServiceCatalogEntry>,
     pub ports: Vec<FabricServicePortRange>,
     pub drained: BTreeMap<String, HostDrainRecord>,
 }

@@ -10,7 +10,7 @@ mod republish;
 mod store;
 
 pub use crate::query::may_be_service_backend;
-pub use catalog::{BackendState, ServiceCatalog, ServiceWithBackends};
+pub use catalog::{BackendState, ServiceCatalog, ServiceCatalogEntry};
 pub use port_claims::FabricPortClaims;
 pub use store::{BackendsByService, ServiceId};
 
@@ -38,7 +38,7 @@ pub struct ServiceRecord {
 /// record, and a host can write the service back to a database that was restored from an older
 /// backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceNameAndVips {
+pub struct ServiceMembership {
     pub name: ServiceName,
     /// The service's virtual addresses. Empty in a new attachment's record, until the service has
     /// been looked up or created.
@@ -50,7 +50,7 @@ pub struct ServiceNameAndVips {
 pub struct BackendRecord {
     /// The backend's services, never empty. The attachment's published ports belong to the first
     /// service.
-    pub services: Vec<ServiceNameAndVips>,
+    pub services: Vec<ServiceMembership>,
     pub health: BackendHealth,
 }
 
@@ -59,7 +59,7 @@ impl BackendRecord {
     /// `None` if `names` is empty.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
         let unclaimed_service =
-            |name: &ServiceName| ServiceNameAndVips { name: name.clone(), addresses: Vec::new() };
+            |name: &ServiceName| ServiceMembership { name: name.clone(), addresses: Vec::new() };
         (!names.is_empty()).then(|| Self {
             services: names.iter().map(unclaimed_service).collect(),
             health: BackendHealth::Healthy,
@@ -68,7 +68,7 @@ impl BackendRecord {
 }
 
 impl AttachmentRecord {
-    pub fn services(&self) -> impl Iterator<Item = &ServiceNameAndVips> {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceMembership> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
 

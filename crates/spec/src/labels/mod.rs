@@ -31,25 +31,25 @@ const IMAGE_LABEL_PREFIX: &str = "image:";
 #[derive(Debug)]
 pub struct ContainerLabels {
     pub lists: Result<AccessLists>,
-    pub services_and_ports: Result<ServicesAndPorts>,
+    pub service_exposure: Result<ServiceExposureLabels>,
 }
 
 impl ContainerLabels {
     pub fn parse(labels: &BTreeMap<String, String>) -> Self {
         Self {
             lists: parse_access_lists(labels),
-            services_and_ports: parse_services_and_ports(labels),
+            service_exposure: parse_service_exposure_labels(labels),
         }
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServicesAndPorts {
+pub struct ServiceExposureLabels {
     pub services: Vec<ServiceName>,
     pub ports: Vec<PortMapping>,
 }
 
-impl ServicesAndPorts {
+impl ServiceExposureLabels {
     pub fn is_empty(&self) -> bool {
         self.services.is_empty() && self.ports.is_empty()
     }
@@ -99,7 +99,9 @@ fn parse_access_list<E: AccessEntryGrammar>(
 
 /// Parses the service and publish labels. If a one-off container (`docker compose run`) names
 /// services, it neither becomes a backend nor gets its service's published ports.
-fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
+fn parse_service_exposure_labels(
+    labels: &BTreeMap<String, String>,
+) -> Result<ServiceExposureLabels> {
     let ParsedServiceLabel { services, .. } = match labels.get(SERVICE_LABEL) {
         Some(text) => {
             text.parse().map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?
@@ -107,11 +109,11 @@ fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<Service
         None => ParsedServiceLabel::default(),
     };
     if !services.is_empty() && is_one_off(labels) {
-        return Ok(ServicesAndPorts::default());
+        return Ok(ServiceExposureLabels::default());
     }
 
     let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
-    Ok(ServicesAndPorts { services, ports })
+    Ok(ServiceExposureLabels { services, ports })
 }
 
 /// Parses port mappings that are separated by commas or whitespace, such as `8080:80, 53:53/udp`,
@@ -450,12 +452,12 @@ mod tests {
     fn a_one_off_container_offers_nothing() {
         let text = "netpipe.service=api|netpipe.publish=fabric:443:8000, 53:53/udp|com.docker.compose.oneoff=";
         let regular = ContainerLabels::parse(&labels_from_text(&format!("{text}False")))
-            .services_and_ports
+            .service_exposure
             .unwrap();
         assert_eq!((regular.services.len(), regular.ports.len()), (1, 2));
 
         let one_off =
-            ContainerLabels::parse(&labels_from_text(&format!("{text}True"))).services_and_ports;
+            ContainerLabels::parse(&labels_from_text(&format!("{text}True"))).service_exposure;
         assert!(one_off.unwrap().is_empty());
     }
 
@@ -515,11 +517,11 @@ mod tests {
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.in=none|netpipe.service=a b"));
         assert!(parsed.lists.unwrap().inbound.is_some());
-        assert!(parsed.services_and_ports.is_err());
+        assert!(parsed.service_exposure.is_err());
 
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.inn=none|netpipe.publish=80:80"));
         assert!(parsed.lists.is_err());
-        assert_eq!(parsed.services_and_ports.unwrap().ports.len(), 1);
+        assert_eq!(parsed.service_exposure.unwrap().ports.len(), 1);
     }
 }

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use super::super::{
-    AddressSpec, AttachRequest, IfName, LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mac,
+    AddressSpec, AttachRequest, IfName, LinkKind, LinkMode, LinkSpec, Mac, MacArg,
     NicSubinterfaceMode, StaticAddress, Target, escape_and_truncate,
 };
 use super::address::{PipeworkAddress, onlink_route_for_gateway};
@@ -44,7 +44,7 @@ pub struct PipeworkAttachArgs {
     options: InterfaceOptions,
     guest: Target,
     address: PipeworkAddress,
-    mac: Option<LiteralOrHashedMac>,
+    mac: Option<MacArg>,
     /// The text after `@` in the MAC argument. It stays unparsed until the link's kind is known: on
     /// InfiniBand it is a partition key in hex, and otherwise a VLAN ID.
     vlan: Option<String>,

@@ -15,9 +15,9 @@ use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{
-    BridgeOptions, IfName, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName,
-    NetworkRequest, OvsDatapath, PortVlans, TunnelBridgeAndIpOptions, TunnelEncapOptions,
-    TunnelKind, TunnelSpec, VlanEdits, VlanProtocol, parse_ip,
+    BridgeOptions, IfName, LinkSpec, MacArg, Mtu, NetworkAddOptions, NetworkName, NetworkRequest,
+    OvsDatapath, PortVlans, TunnelEncapOptions, TunnelKind, TunnelLinkOptions, TunnelSpec,
+    VlanEdits, VlanProtocol, parse_ip,
 };
 use netpipe_base::Error;
 
@@ -85,7 +85,7 @@ pub struct BridgeItem {
     /// The host's addresses on the bridge.
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub mtu: Option<Mtu>,
-    pub mac: Option<LiteralOrHashedMac>,
+    pub mac: Option<MacArg>,
     pub stp: bool,
     /// The VLAN protocol if VLAN filtering is enabled, and `None` if it is disabled.
     pub vlan_protocol: Option<VlanProtocol>,
@@ -219,7 +219,7 @@ static BRIDGE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<BridgeOptions>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
-static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
+static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelLinkOptions>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {

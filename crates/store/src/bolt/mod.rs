@@ -11,7 +11,7 @@ mod read;
 mod write;
 
 pub use checksum::{SnapshotChecksumVerifier, verify_snapshot_sha256_if_present};
-pub use read::{BoltReader, BucketNameOrKeyValue};
+pub use read::{BoltReader, BoltScanItem};
 pub use write::BoltWriter;
 
 const MAGIC: u32 = 0xED0C_DAED;

@@ -68,7 +68,7 @@ pub struct BoltReader {
 
 /// An item that [`BoltReader::for_each_row`] visits, in key order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BucketNameOrKeyValue<'a> {
+pub enum BoltScanItem<'a> {
     Bucket(&'a [u8]),
     /// A key and its value in the most recently visited bucket.
     Pair(&'a [u8], &'a [u8]),
@@ -105,14 +105,12 @@ impl BoltReader {
     /// Visits each bucket's name, followed by that bucket's keys and values.
     pub fn for_each_row(
         &self,
-        visit: &mut dyn FnMut(BucketNameOrKeyValue<'_>) -> Result<()>,
+        visit: &mut dyn FnMut(BoltScanItem<'_>) -> Result<()>,
     ) -> Result<()> {
         let walk = TreeWalk::new(self);
         walk.for_each_bucket(&mut |name, bucket| {
-            visit(BucketNameOrKeyValue::Bucket(name))?;
-            walk.for_each_pair(bucket, &mut |key, value| {
-                visit(BucketNameOrKeyValue::Pair(key, value))
-            })
+            visit(BoltScanItem::Bucket(name))?;
+            walk.for_each_pair(bucket, &mut |key, value| visit(BoltScanItem::Pair(key, value)))
         })
     }
 

@@ -26,8 +26,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 
 use super::crypto_provider;
 use super::dial::read_pem_file;
-use crate::certificate::CertNamesAndExpiry;
-use crate::client_config::{KvClientConfig, MemberCertsAndQuota, QuotaUsage};
+use crate::certificate::CertValiditySummary;
+use crate::client_config::{KvClientConfig, QuotaUsage, StoreMemberHealthReport};
 
 const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,7 +37,7 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 impl KvClientConfig {
     /// Fetches the certificates and quota usage of all members concurrently. Members that do not
     /// respond in time are omitted.
-    pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
+    pub fn fetch_member_health_reports(&self) -> Vec<StoreMemberHealthReport> {
         let Ok(config) = self.resolve_srv_endpoints() else {
             return Vec::new();
         };
@@ -50,9 +50,7 @@ impl KvClientConfig {
             let url = endpoint.format_url(config.tls.is_configured());
             let config = config.clone();
             let request = async move {
-                timeout(METRICS_FETCH_TIMEOUT, config.fetch_member_certs_and_quota(url))
-                    .await
-                    .ok()?
+                timeout(METRICS_FETCH_TIMEOUT, config.fetch_member_health_report(url)).await.ok()?
             };
             requests.spawn_on(request, runtime.handle());
         }
@@ -66,7 +64,7 @@ impl KvClientConfig {
     }
 
     /// Requests `/metrics` from the member at `url`. Returns `None` if no connection can be set up.
-    async fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
+    async fn fetch_member_health_report(&self, url: String) -> Option<StoreMemberHealthReport> {
         let mut chain = Vec::new();
         let (stream, host): (Box<dyn MemberStream>, _) = match url.split_once("://")? {
             ("unix", path) => (Box::new(UnixStream::connect(path).await.ok()?), "localhost"),
@@ -77,13 +75,13 @@ impl KvClientConfig {
                 let stream = connector.connect(name, connect_tcp(address).await?).await.ok()?;
                 let (_, session) = stream.get_ref();
                 let presented = session.peer_certificates().unwrap_or_default();
-                chain.extend(presented.iter().filter_map(|der| CertNamesAndExpiry::from_der(der)));
+                chain.extend(presented.iter().filter_map(|der| CertValiditySummary::from_der(der)));
                 (Box::new(stream), address)
             }
         };
 
         let usage = fetch_quota_usage(stream, host).await;
-        Some(MemberCertsAndQuota { url, chain, usage })
+        Some(StoreMemberHealthReport { url, chain, usage })
     }
 
     fn parse_server_name(&self, address: &str) -> Option<ServerName<'static>> {

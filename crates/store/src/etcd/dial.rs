@@ -39,7 +39,7 @@ const SYSTEM_CA_BUNDLE_PATHS: [&str; 4] = [
 ];
 
 /// The client's TLS configuration, and the verifier for the server's certificate.
-type TlsConfigAndVerifier = (ClientTlsConfig, Arc<dyn ServerCertVerifier>);
+type TlsDialConfig = (ClientTlsConfig, Arc<dyn ServerCertVerifier>);
 
 impl KvClientConfig {
     /// Connects to the first member that accepts a connection, and authenticates.
@@ -186,11 +186,7 @@ impl KvClientConfig {
         Ok(endpoints)
     }
 
-    fn build_grpc_endpoint(
-        &self,
-        url: &str,
-        tls: Option<TlsConfigAndVerifier>,
-    ) -> Result<Endpoint> {
+    fn build_grpc_endpoint(&self, url: &str, tls: Option<TlsDialConfig>) -> Result<Endpoint> {
         let invalid_url_message = || format!("cannot use `{url}`");
         let endpoint = Endpoint::from_shared(url.to_owned())
             .or_fail_with(invalid_url_message)?
@@ -208,7 +204,7 @@ impl KvClientConfig {
         }
     }
 
-    fn load_tls_config(&self) -> Result<TlsConfigAndVerifier> {
+    fn load_tls_config(&self) -> Result<TlsDialConfig> {
         let identity = match (&self.tls.cert, &self.tls.key) {
             (Some(cert), Some(key)) => {
                 Some(Identity::from_pem(read_pem_file(cert)?, read_pem_file(key)?))

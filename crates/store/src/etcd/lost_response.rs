@@ -11,7 +11,7 @@
 //! A transaction that has not run may still be in flight, and could run after the search. The
 //! *fence* prevents that. Where possible, the transaction requires that a key unique to it, the
 //! fence key, is missing. Before searching, the writer creates that key, so a late transaction
-//! fails. Start at `TxnWithCommitMarker::new` and `fence_and_recover_response`.
+//! fails. Start at `CommitMarkedTxn::new` and `fence_and_recover_response`.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -39,7 +39,7 @@ const FENCE_KEY_TTL_SECS: i64 = 3600;
 /// A transaction, extended so that its outcome can be found if the response is lost. Its writing
 /// branches also put a marker key. An extra compare on a fence key lets the sender stop it from
 /// running late.
-pub(super) struct TxnWithCommitMarker<'a> {
+pub(super) struct CommitMarkedTxn<'a> {
     /// The extended transaction, which is sent to the store.
     pub(super) txn: Txn,
     /// The caller's original transaction, from which a lost response is rebuilt.
@@ -111,7 +111,7 @@ pub(super) fn is_write_op(op: &Op) -> bool {
     }
 }
 
-impl<'a> TxnWithCommitMarker<'a> {
+impl<'a> CommitMarkedTxn<'a> {
     /// Extends `original` so that its outcome can be found if the response is lost; adds nothing if
     /// `marker_key` is `None`.
     ///
@@ -180,7 +180,7 @@ impl EtcdKv {
     ///   error too.
     pub(super) async fn fence_and_recover_response(
         &self,
-        sent: &TxnWithCommitMarker<'_>,
+        sent: &CommitMarkedTxn<'_>,
     ) -> KvResult<Option<TxnResponse>> {
         if let Some(key) = &sent.fence_key {
             self.create_fence_key(key).await?;
@@ -221,7 +221,7 @@ impl EtcdKv {
     /// response if it has written, and otherwise `None`.
     async fn find_response_by_marker(
         &self,
-        sent: &TxnWithCommitMarker<'_>,
+        sent: &CommitMarkedTxn<'_>,
     ) -> KvResult<Option<TxnResponse>> {
         let marker = match &sent.marker {
             Some(marker) if sent.can_mark_all_writes() => marker,
@@ -257,7 +257,7 @@ impl EtcdKv {
     /// Rebuilds, from the store's history, the response of a transaction that ran at `revision`.
     async fn rebuild_txn_response(
         &self,
-        sent: &TxnWithCommitMarker<'_>,
+        sent: &CommitMarkedTxn<'_>,
         revision: Revision,
         succeeded: bool,
     ) -> KvResult<TxnResponse> {

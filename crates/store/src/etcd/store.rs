@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
-use super::lost_response::{TxnWithCommitMarker, is_write_op};
+use super::lost_response::{CommitMarkedTxn, is_write_op};
 use super::namespace::KeyNamespace;
 use super::{EtcdConnection, KvClientConfig, grpc_error};
 use crate::proto::etcdserverpb as pb;
@@ -224,7 +224,7 @@ impl EtcdKv {
         loop {
             // Each attempt gets a new marker and fence key, so that fencing off one attempt does
             // not block the next.
-            let marked_txn = TxnWithCommitMarker::new(&txn, marker_key.as_deref(), revision_before);
+            let marked_txn = CommitMarkedTxn::new(&txn, marker_key.as_deref(), revision_before);
             let status = match self.send_txn(&marked_txn.txn).await {
                 Ok(response) => {
                     let response = marked_txn.strip_marker_response(response.try_into()?);
@@ -264,7 +264,7 @@ impl EtcdKv {
     /// it has not run and never will, so it may be sent again.
     async fn find_lost_response(
         &self,
-        marked_txn: &TxnWithCommitMarker<'_>,
+        marked_txn: &CommitMarkedTxn<'_>,
         status: &Status,
     ) -> KvResult<Option<TxnResponse>> {
         if grpc_error::was_not_executed(status) {

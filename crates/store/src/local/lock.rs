@@ -25,10 +25,10 @@ pub(super) enum FlockMode {
 #[derive(Debug)]
 pub(super) struct StoreFileLock {
     file: Arc<File>,
-    inode: DeviceAndInode,
+    inode: UniqueFileId,
 }
 
-pub(super) type DeviceAndInode = (u64, u64);
+pub(super) type UniqueFileId = (u64, u64);
 
 impl StoreFileLock {
     /// Opens and locks the file, waiting up to `timeout` for other processes. Returns `None` if the
@@ -56,7 +56,7 @@ impl StoreFileLock {
 
             // Retry if the file was replaced during the wait: a lock on the old file excludes no
             // other process.
-            lock.inode = device_and_inode(&lock.file.metadata()?);
+            lock.inode = to_unique_file_id(&lock.file.metadata()?);
             if path_has_inode(path, lock.inode) {
                 return Ok(Some(lock));
             }
@@ -68,7 +68,7 @@ impl StoreFileLock {
     pub(super) fn try_reacquire(
         file: &Arc<File>,
         path: &Path,
-        inode: DeviceAndInode,
+        inode: UniqueFileId,
         mode: FlockMode,
     ) -> KvResult<Option<Self>> {
         if !try_flock(file, mode).map_err(|error| cannot_open_store_error(path, error))? {
@@ -78,7 +78,7 @@ impl StoreFileLock {
         Ok(path_has_inode(path, inode).then_some(lock))
     }
 
-    pub(super) fn inode(&self) -> DeviceAndInode {
+    pub(super) fn inode(&self) -> UniqueFileId {
         self.inode
     }
 
@@ -87,12 +87,12 @@ impl StoreFileLock {
     }
 }
 
-fn device_and_inode(metadata: &Metadata) -> DeviceAndInode {
+fn to_unique_file_id(metadata: &Metadata) -> UniqueFileId {
     (metadata.dev(), metadata.ino())
 }
 
-fn path_has_inode(path: &Path, inode: DeviceAndInode) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| device_and_inode(&metadata) == inode)
+fn path_has_inode(path: &Path, inode: UniqueFileId) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| to_unique_file_id(&metadata) == inode)
 }
 
 impl Drop for StoreFileLock {
@@ -169,7 +169,7 @@ fn try_flock(file: &File, mode: FlockMode) -> io::Result<bool> {
 
 /// Wraps a locked file, with a placeholder for its inode, which `acquire` fills in.
 fn locked_file_to_guard(file: File) -> StoreFileLock {
-    StoreFileLock { file: Arc::new(file), inode: DeviceAndInode::default() }
+    StoreFileLock { file: Arc::new(file), inode: UniqueFileId::default() }
 }
 
 fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {

@@ -3,11 +3,11 @@
 //! Each call locks the file with `flock`, shared for a read and exclusive for a write, and releases
 //! it before returning. `engine` has the logic, and this file adds the locking.
 
+mod backing;
 mod checkpoint_db;
 pub mod disk;
 pub mod engine;
 mod file_header;
-mod file_or_memory;
 mod journal;
 mod lock;
 pub mod takeover;
@@ -29,9 +29,9 @@ use super::{
     Kv, KvError, KvResult, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision,
     Txn, TxnResponse,
 };
+use backing::LocalStoreBacking;
 use engine::StorageEngine;
-use file_or_memory::FileOrMemory;
-use lock::{DeviceAndInode, FlockMode, StoreFileLock};
+use lock::{FlockMode, StoreFileLock, UniqueFileId};
 
 pub const STORE_FILE_NAME: &str = "kv.redb";
 
@@ -67,9 +67,9 @@ pub struct LocalKv {
 /// An engine that is kept between calls, with its open file.
 #[derive(Debug)]
 struct CachedEngine {
-    engine: StorageEngine<FileOrMemory>,
+    engine: StorageEngine<LocalStoreBacking>,
     file: Arc<File>,
-    inode: DeviceAndInode,
+    inode: UniqueFileId,
 }
 
 /// An up-to-date engine, and the file lock that keeps it so.
@@ -146,7 +146,7 @@ impl LocalKv {
     /// Runs `work` under the exclusive lock. Fails if there is no file and none may be created.
     fn with_exclusive_engine<T>(
         &self,
-        work: impl FnOnce(&mut StorageEngine<FileOrMemory>) -> KvResult<T>,
+        work: impl FnOnce(&mut StorageEngine<LocalStoreBacking>) -> KvResult<T>,
     ) -> KvResult<T> {
         let mut cache_slot = lock_ignoring_poison(&self.cached_engine);
         let Some((_lock, mut loaded)) =
@@ -210,7 +210,7 @@ impl LocalKv {
         let engine = match mode {
             FlockMode::Exclusive => self.open_engine(&lock)?,
             FlockMode::Shared => {
-                let source = FileOrMemory::File(lock.file().clone());
+                let source = LocalStoreBacking::File(lock.file().clone());
                 let Some(engine) = StorageEngine::open_read_only(source).map_err(add_path)? else {
                     // The file needs crash recovery, for which the shared lock is in the way.
                     drop(lock);
@@ -261,18 +261,20 @@ impl LocalKv {
             return Ok(None);
         };
         let cached = CachedEngine {
-            engine: StorageEngine::open_or_create(FileOrMemory::copy_into_memory(lock.file())?)?,
+            engine: StorageEngine::open_or_create(LocalStoreBacking::copy_into_memory(
+                lock.file(),
+            )?)?,
             file: lock.file().clone(),
             // This inode matches no file, so the copy is never reused.
-            inode: DeviceAndInode::default(),
+            inode: UniqueFileId::default(),
         };
         Ok(Some((lock, cached)))
     }
 
     /// Opens the engine for writing, which initialises an empty file and recovers a crashed one.
     /// `lock` must be exclusive.
-    fn open_engine(&self, lock: &StoreFileLock) -> KvResult<StorageEngine<FileOrMemory>> {
-        let source = FileOrMemory::File(lock.file().clone());
+    fn open_engine(&self, lock: &StoreFileLock) -> KvResult<StorageEngine<LocalStoreBacking>> {
+        let source = LocalStoreBacking::File(lock.file().clone());
         let engine =
             StorageEngine::open_or_create(source).map_err(|error| self.add_path_to_error(error))?;
         if engine.is_empty_store() {

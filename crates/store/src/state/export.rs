@@ -24,7 +24,7 @@ const MAX_SORT_MEMORY_BYTES: usize = 64 << 20;
 /// The approximate memory of one sort entry in bytes, besides its key.
 const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 
-type RevisionAndKey = (Revision, Vec<u8>);
+type KeyVersionId = (Revision, Vec<u8>);
 
 impl MvccReader<'_> {
     /// Visits, in order, every change needed to rebuild this store's history. `visit` also gets the
@@ -66,7 +66,7 @@ impl MvccReader<'_> {
         }
 
         // This initial value sorts before every version.
-        let mut last_visited: RevisionAndKey = (0, Vec::new());
+        let mut last_visited: KeyVersionId = (0, Vec::new());
         let mut sub_counter = SubCounter::default();
         loop {
             let batch = self.next_pre_compaction_batch(&last_visited, max_bytes)?;
@@ -87,7 +87,7 @@ impl MvccReader<'_> {
     /// about `max_bytes`.
     fn next_pre_compaction_batch(
         &self,
-        after: &RevisionAndKey,
+        after: &KeyVersionId,
         max_bytes: usize,
     ) -> KvResult<SortedBatch> {
         let all_rows = (Bound::Unbounded, Bound::Unbounded);
@@ -140,12 +140,12 @@ impl SubCounter {
 /// Collects key versions, sorted by revision and then key. Keeps only the earliest versions that
 /// fit into a memory limit.
 struct SortedBatch {
-    versions: BTreeSet<RevisionAndKey>,
+    versions: BTreeSet<KeyVersionId>,
     bytes: usize,
     max_bytes: usize,
     /// The first key version that did not fit; it and all later versions are left for the next
     /// batch. `None` if all have fitted.
-    first_excluded: Option<RevisionAndKey>,
+    first_excluded: Option<KeyVersionId>,
 }
 
 impl SortedBatch {
@@ -154,14 +154,14 @@ impl SortedBatch {
     }
 
     /// Adds a key version. While the batch exceeds `max_bytes`, drops the versions that sort last.
-    fn add(&mut self, version: RevisionAndKey) {
+    fn add(&mut self, version: KeyVersionId) {
         if let Some(first_excluded) = &self.first_excluded
             && version >= *first_excluded
         {
             return;
         }
 
-        let entry_bytes = |(_, key): &RevisionAndKey| key.len() + SORT_ENTRY_OVERHEAD_BYTES;
+        let entry_bytes = |(_, key): &KeyVersionId| key.len() + SORT_ENTRY_OVERHEAD_BYTES;
         self.bytes += entry_bytes(&version);
         self.versions.insert(version);
         while self.bytes > self.max_bytes

@@ -24,9 +24,9 @@ pub(super) type RedbByteSlice = &'static [u8];
 type ReadOnlyBaseTable = ReadOnlyTable<RedbByteSlice, RedbByteSlice>;
 
 /// A changed row's new value, or `None` if the row was deleted.
-pub(super) type ValueOrTombstone = Option<Vec<u8>>;
+pub(super) type PendingRowValue = Option<Vec<u8>>;
 
-pub(super) type ChangeLayer = BTreeMap<Vec<u8>, ValueOrTombstone>;
+pub(super) type ChangeLayer = BTreeMap<Vec<u8>, PendingRowValue>;
 
 /// The approximate memory of a changed row besides its bytes: its map entry, and the overhead of
 /// two allocations.
@@ -47,10 +47,10 @@ pub(super) struct LayeredTable {
     /// For each row changed since [`LayeredTable::commit_in_memory`], its previous entry in
     /// `top_layer`, or `None` if it had no entry there. There is no log if the table is not
     /// revertible.
-    undo_log: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
+    undo_log: Option<BTreeMap<Vec<u8>, Option<PendingRowValue>>>,
 }
 
-fn estimate_change_memory_bytes(key_len: usize, change: &ValueOrTombstone) -> usize {
+fn estimate_change_memory_bytes(key_len: usize, change: &PendingRowValue) -> usize {
     ROW_OVERHEAD_BYTES + key_len + change.as_ref().map_or(0, Vec::len)
 }
 
@@ -135,7 +135,7 @@ impl LayeredTable {
         self.set_with_undo(key, None);
     }
 
-    fn set_with_undo(&mut self, key: &[u8], change: ValueOrTombstone) {
+    fn set_with_undo(&mut self, key: &[u8], change: PendingRowValue) {
         let previous = self.set_in_top_layer(key.to_vec(), change);
         // Keep just the first previous value of a row, which is the one that a rollback has to
         // restore.
@@ -149,8 +149,8 @@ impl LayeredTable {
     fn set_in_top_layer(
         &mut self,
         key: Vec<u8>,
-        change: ValueOrTombstone,
-    ) -> Option<ValueOrTombstone> {
+        change: PendingRowValue,
+    ) -> Option<PendingRowValue> {
         let key_len = key.len();
         self.top_layer_bytes += estimate_change_memory_bytes(key_len, &change);
         let previous = self.top_layer.insert(key, change);
@@ -291,12 +291,12 @@ impl RowBytes<'_> {
 
 /// Merges the frozen and the top layer in key order; for equal keys, the top layer wins.
 struct MergedLayerIter<'a> {
-    frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>>,
-    top: Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>,
+    frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, PendingRowValue>>>,
+    top: Peekable<btree_map::Range<'a, Vec<u8>, PendingRowValue>>,
 }
 
 impl<'a> Iterator for MergedLayerIter<'a> {
-    type Item = (&'a Vec<u8>, &'a ValueOrTombstone);
+    type Item = (&'a Vec<u8>, &'a PendingRowValue);
 
     fn next(&mut self) -> Option<Self::Item> {
         let Some(frozen) = &mut self.frozen else {

@@ -14,7 +14,7 @@ use super::{
     NEXT_HEADER_OFFSET, NeighbourQuery, NeighbourReplies, PROBE_RETRANSMIT_INTERVAL,
     SOURCE_MAC_OFFSET, bytes_at, open_packet_socket, parse_reply_sender,
 };
-use crate::segment_probe::ProbeLinkAndVlanTag;
+use crate::segment_probe::ProbeEgress;
 use crate::signal::Interrupt;
 use crate::socket::bpf_instruction;
 use netpipe_base::{Result, ResultExt as _};
@@ -29,7 +29,7 @@ const VLAN_ID_MASK: u32 = 0xfff;
 /// Checks which of `ips` a machine behind one of the `outlets` has, or is about to take.
 pub fn probe_addresses_in_vlan(
     timeout: Duration,
-    outlets: &[ProbeLinkAndVlanTag<'_>],
+    outlets: &[ProbeEgress<'_>],
     ips: &[IpAddr],
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {

@@ -11,7 +11,7 @@ use netpipe_base::command;
 use serde::{Deserialize, Serialize};
 
 use super::bridge_name::IptablesSafeBridgeName;
-use super::nat_subnet_accept::LinkAndSubnetMatch;
+use super::nat_subnet_accept::SubnetTrafficMatch;
 use super::route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::link::BridgeNfCallFlags;
@@ -125,7 +125,7 @@ pub enum AcceptRuleMatch {
     /// Traffic from or to a route's subnet.
     Route(RuleSubnet, MatchDirection),
     /// Traffic from or to a NAT subnet, through its link.
-    Nat(LinkAndSubnetMatch),
+    Nat(SubnetTrafficMatch),
 }
 
 impl AcceptRuleMatch {

@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use super::accept_rule::{AcceptRuleMatch, IpFamily};
 use super::bridge_name::{IFNAMSIZ, IptablesSafeBridgeName};
 use super::foreign_rules::find_verdict_attribute;
-use super::nat_subnet_accept::LinkAndSubnetMatch;
+use super::nat_subnet_accept::SubnetTrafficMatch;
 use super::nft_expr::{self, NftExpr};
 use super::route_accept::{MatchDirection, RuleSubnet};
 use super::uapi::*;
@@ -151,7 +151,7 @@ impl<'a> AcceptRuleParser<'a> {
         let Some(link) = link_on_subnet_side else {
             return Some(AcceptRuleMatch::Route(subnet, direction));
         };
-        let nat_match = LinkAndSubnetMatch::try_new(link, subnet.get(), direction).ok()?;
+        let nat_match = SubnetTrafficMatch::try_new(link, subnet.get(), direction).ok()?;
         Some(AcceptRuleMatch::Nat(nat_match))
     }
 

@@ -21,7 +21,7 @@ use super::foreign_rules::{
     self, ForeignBlockingRule, ForwardChainEntry, is_own_rule_after_blockers,
 };
 use super::forward_state::{ChainPolicy, FilterTableForwardPolicy};
-use super::nat_subnet_accept::LinkAndSubnetMatch;
+use super::nat_subnet_accept::SubnetTrafficMatch;
 use super::route_accept::{MatchDirection, RuleSubnet};
 use crate::procfile;
 use netpipe_base::{Error, Result, ResultExt, command, path_word};
@@ -315,7 +315,7 @@ fn parse_subnet_subject<'a>(
         Some(prefix) => format!("{prefix}*"),
         None => interface.to_owned(),
     };
-    let nat_match = LinkAndSubnetMatch::try_new(&link, subnet.get(), direction).ok()?;
+    let nat_match = SubnetTrafficMatch::try_new(&link, subnet.get(), direction).ok()?;
     Some(AcceptRuleMatch::Nat(nat_match))
 }
 

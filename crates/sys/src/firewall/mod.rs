@@ -74,7 +74,7 @@ pub use forward_state::{
 };
 pub use kernel_features::NftFeature;
 pub use legacy_watch::XtablesLockWatcher;
-pub use nat_subnet_accept::LinkAndSubnetMatch;
+pub use nat_subnet_accept::SubnetTrafficMatch;
 pub use nfnetlink::AgentRecheck;
 pub use nft_expr::{
     ConnlimitGrouping, ConntrackExpr, FwmarkExpr, L4Protocol, NftExpr, PacketSide, SetKeyField,
@@ -83,13 +83,13 @@ pub use route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 pub use rule_scan::{addresses_in_foreign_rules, list_dnat_ports};
 pub use set::{NftDataType, NftSet, NftValue, NftVerdict, SetElement, SetElementChanges};
 pub use simulate::{
-    AllowRuleLinksAndSubnets, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlockerAdvice,
+    AllowRuleScope, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlockerAdvice,
     FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 pub use table::{
-    DesiredChainsAndElements, ExpiringSetElement, NfHook, NftChain, NftFamily, NftReadScope,
-    NftRule, NftTable, NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable,
-    PortIngressTable, SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
+    DesiredTableContents, ExpiringSetElement, NfHook, NftChain, NftFamily, NftReadScope, NftRule,
+    NftTable, NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
+    SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -172,7 +172,7 @@ fn plan_route_accept_rules(
 
 /// Returns the accept rules for the traffic of these NAT subnets that are missing or misplaced.
 pub fn missing_nat_subnet_accept_rules(
-    matches: &[LinkAndSubnetMatch],
+    matches: &[SubnetTrafficMatch],
 ) -> Result<Vec<ForwardAcceptRule>> {
     let families: BTreeSet<IpFamily> = matches.iter().map(nat_match_family).collect();
     let mut missing = BTreeSet::new();
@@ -187,20 +187,20 @@ pub fn missing_nat_subnet_accept_rules(
     Ok(missing.into_iter().collect())
 }
 
-fn nat_match_family(nat_match: &LinkAndSubnetMatch) -> IpFamily {
+fn nat_match_family(nat_match: &SubnetTrafficMatch) -> IpFamily {
     IpFamily::from_ip(nat_match.subnet.ip())
 }
 
 /// Converts the `matches` of `family` to `AcceptRuleMatch` values. Fails if a rule cannot express
 /// one of them.
 fn validate_nat_subjects(
-    matches: &[LinkAndSubnetMatch],
+    matches: &[SubnetTrafficMatch],
     family: IpFamily,
 ) -> Result<Vec<AcceptRuleMatch>> {
     let mut subjects = Vec::new();
     for nat_match in matches {
         if nat_match_family(nat_match) == family {
-            let validated = LinkAndSubnetMatch::try_new(
+            let validated = SubnetTrafficMatch::try_new(
                 &nat_match.link,
                 nat_match.subnet,
                 nat_match.direction,

@@ -12,14 +12,14 @@ use netpipe_base::Result;
 /// Matches forwarded packets that come from a subnet through its link, or go to the subnet through
 /// that link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LinkAndSubnetMatch {
+pub struct SubnetTrafficMatch {
     /// The link name. A trailing `*` matches any suffix.
     pub link: String,
     pub subnet: IpNetwork,
     pub direction: MatchDirection,
 }
 
-impl LinkAndSubnetMatch {
+impl SubnetTrafficMatch {
     /// Creates a match, after checking that iptables will read and list the link name and subnet as
     /// intended.
     pub(super) fn try_new(

@@ -110,11 +110,11 @@ fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, I
 }
 
 /// An IP protocol number, a first port and a last port.
-type ProtocolAndPorts = (u8, u16, u16);
+type DnatPortRange = (u8, u16, u16);
 
 /// Lists the ports that DNAT or redirect rules match, such as those that container engines publish.
 /// Of the legacy tables, only IPv4 DNAT rules are read.
-pub fn list_dnat_ports() -> Result<BTreeSet<ProtocolAndPorts>> {
+pub fn list_dnat_ports() -> Result<BTreeSet<DnatPortRange>> {
     let mut ranges = scan_all_nft_rules(parse_dnat_port_range)?;
     if let Some(listing) = iptables_legacy::dump_ipv4_nat_table() {
         ranges.extend(listing.lines().filter_map(parse_legacy_dnat_port_range));
@@ -122,7 +122,7 @@ pub fn list_dnat_ports() -> Result<BTreeSet<ProtocolAndPorts>> {
     Ok(ranges.into_iter().collect())
 }
 
-fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
+fn parse_legacy_dnat_port_range(line: &str) -> Option<DnatPortRange> {
     let (matches, _) = line.split_once(" -j DNAT")?;
     let (_, after_option) = matches.split_once(" --dport ")?;
     let ports = after_option.split(' ').next()?;
@@ -131,7 +131,7 @@ fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
     Some((protocol as u8, first.parse().ok()?, last.parse().ok()?))
 }
 
-fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<ProtocolAndPorts> {
+fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<DnatPortRange> {
     let mut matched = MatchedPorts::default();
     let mut is_dnat = false;
     for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {

@@ -188,7 +188,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
     let body = encode_link_message(message);
 
     let vlans = PortVlans { tagged, ..PortVlans::default() };
-    assert_eq!(bridge_vlan::parse_port_with_vlans(&body).unwrap().vlans, vlans);
+    assert_eq!(bridge_vlan::parse_port_vlan_membership(&body).unwrap().vlans, vlans);
     body
 }
 
@@ -287,7 +287,7 @@ fn fuzz_rtnetlink_parsers() {
         if let Some(parsed_tunnel) = tunnel::parse_tunnel_message(body) {
             assert_eq!(Some(parsed_tunnel.link), link);
         }
-        if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
+        if let Some(port) = bridge_vlan::parse_port_vlan_membership(body) {
             let tagged = &port.vlans.tagged;
             let untagged = &port.vlans.untagged;
             assert_eq!(tagged.without(untagged), *tagged);

@@ -19,7 +19,7 @@ pub use change::{
 pub use client::{OvsdbClient, OvsdbTransactionError};
 pub use mac_table::{has_pin_command, is_pin_missing, list_learned_macs, pin_mac};
 pub use read::{
-    OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
+    OWNER_MARK_EXTERNAL_ID, OvsBridgeQueryResult, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
     find_port_and_bridge, list_bridges, query_bridge_and_datapaths,
 };
 pub use spanning_tree::wait_for_port_forwarding;

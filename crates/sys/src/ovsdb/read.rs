@@ -129,7 +129,7 @@ impl OvsInterfaceRow {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OvsBridgeAndDatapathTypes {
+pub struct OvsBridgeQueryResult {
     /// The datapaths that the switch supports.
     pub datapath_types: Vec<String>,
     /// The requested bridge, without its ports; `None` if it does not exist.
@@ -151,7 +151,7 @@ const TUNNEL_INTERFACE_TYPES: [&str; 5] = ["gre", "vxlan", "geneve", "ip6gre", "
 pub fn query_bridge_and_datapaths(
     client: &mut OvsdbClient,
     bridge: &str,
-) -> Result<OvsBridgeAndDatapathTypes> {
+) -> Result<OvsBridgeQueryResult> {
     let mut selects = vec![
         // The empty condition selects all rows, and this table has just one.
         build_select_op("Open_vSwitch", &json!([]), "datapath_types"),
@@ -171,7 +171,7 @@ pub fn query_bridge_and_datapaths(
     let bridge_row = first_row(&bridge_result);
 
     let types = switch_row.map_or_default(|row| value::parse_set(&row["datapath_types"]));
-    Ok(OvsBridgeAndDatapathTypes {
+    Ok(OvsBridgeQueryResult {
         datapath_types: types.into_iter().filter_map(Value::as_str).map(str::to_owned).collect(),
         bridge: bridge_row.map(|row| parse_bridge_row(row, Vec::new())),
         tunnels: has_tunnels,

@@ -53,7 +53,7 @@ const SETTABLE_IPV6_FLAGS: u32 =
 const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
 /// An interface index, and one address of that interface.
-type LinkAndAddress = (u32, RawAddress);
+type RawLinkAddress = (u32, RawAddress);
 
 /// An IP address with everything that is needed to add it again. It is saved as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,14 +190,14 @@ impl fmt::Display for RawAddress {
 /// so the first address of a subnet is the primary address.
 pub fn list_addresses_of_all_links(
     netlink: &mut NetlinkSocket,
-) -> KernelResult<Vec<LinkAndAddress>> {
+) -> KernelResult<Vec<RawLinkAddress>> {
     let request = AddressMessage::default();
     netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(request), parse_address_message)
 }
 
 /// Parses one message of an address dump into the link's index and the address. Returns `None` if
 /// the message is malformed.
-pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
+pub(super) fn parse_address_message(body: &[u8]) -> Option<RawLinkAddress> {
     // The fields of `struct ifaddrmsg`.
     let [_family, prefix, header_flags, scope] = *body.first_chunk::<4>()?;
     let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;

@@ -60,7 +60,7 @@ const PRESERVED_ATTRIBUTES: [u16; 8] = [
 ];
 
 /// The index of a route's output interface, or `NO_LINK`, and the route.
-type LinkAndRoute = (u32, RawRoute);
+type RawLinkRoute = (u32, RawRoute);
 
 const NO_LINK: u32 = 0;
 
@@ -271,7 +271,7 @@ impl fmt::Display for RawRoute {
 /// Lists all routes in the namespace, each with the index of its output interface, or 0 if it has
 /// none. A multipath route is listed once per next hop. In IPv6 those are separate routes, which
 /// the kernel merely reports as one (`rt6_fill_node` in net/ipv6/route.c).
-pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<LinkAndRoute>> {
+pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<RawLinkRoute>> {
     let request = RouteMessage::default();
     let routes = netlink.dump_with_parser(
         &RouteNetlinkMessage::GetRoute(request),
@@ -306,7 +306,7 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
 }
 
 /// Parses a route message into one route for each next hop, with the index of that hop's link.
-pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAndRoute>> {
+pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<RawLinkRoute>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
     // An ordinary route names its link in `RTA_OIF`. A multipath route has its links in its hops

@@ -42,7 +42,7 @@ pub fn answers_ping_from_source_ip(source: IpAddr, destination: IpAddr) -> bool 
 
 fn answers_any_echo_request(source: Option<IpAddr>, destination: IpAddr, size: usize) -> bool {
     (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
-        let echo = EchoIdAndSeq::new(own_echo_id(), sequence);
+        let echo = EchoRequestKey::new(own_echo_id(), sequence);
         ping_once(source, destination, size, echo).is_ok()
     })
 }
@@ -59,7 +59,7 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
     let timeouts = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
     for (sequence, timeout) in (1..).zip(timeouts) {
         // Mix the size into the id, so that a late reply to a probe of another size does not match.
-        let echo = EchoIdAndSeq::new(own_echo_id() ^ mtu as u16, sequence);
+        let echo = EchoRequestKey::new(own_echo_id() ^ mtu as u16, sequence);
         sent_requests.push((echo, Instant::now()));
         let packet = build_echo_request(destination, payload_bytes, echo);
         if send(socket.as_raw_fd(), &packet, MsgFlags::empty()).is_err() {
@@ -86,8 +86,9 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
 
     // Invert the id, so that replies to this process's single pings do not match.
     let burst_id = !own_echo_id();
-    let echoes =
-        Vec::from_iter((0..BURST_PING_COUNT).map(|sequence| EchoIdAndSeq::new(burst_id, sequence)));
+    let echoes = Vec::from_iter(
+        (0..BURST_PING_COUNT).map(|sequence| EchoRequestKey::new(burst_id, sequence)),
+    );
     for echo in &echoes {
         let packet = build_echo_request(destination, 0, *echo);
         let _ = send(socket.as_raw_fd(), &packet, MsgFlags::empty());
@@ -156,7 +157,7 @@ pub fn ping_all_and_collect_reply_ttls(
 struct PingSweep<'a> {
     socket: OwnedFd,
     addresses: &'a BTreeSet<IpAddr>,
-    echo: EchoIdAndSeq,
+    echo: EchoRequestKey,
     reply_ttls: BTreeMap<IpAddr, u8>,
 }
 
@@ -168,7 +169,7 @@ impl<'a> PingSweep<'a> {
             addresses,
             // All requests have the same id and sequence number. The source address tells their
             // replies apart.
-            echo: EchoIdAndSeq::new(own_echo_id(), 0),
+            echo: EchoRequestKey::new(own_echo_id(), 0),
             reply_ttls: BTreeMap::new(),
         })
     }
@@ -226,12 +227,12 @@ pub fn own_echo_id() -> u16 {
 
 /// The identifier and the sequence number of an echo request, which its reply repeats.
 #[derive(Clone, Copy)]
-struct EchoIdAndSeq {
+struct EchoRequestKey {
     id: u16,
     sequence: u16,
 }
 
-impl EchoIdAndSeq {
+impl EchoRequestKey {
     fn new(id: u16, sequence: u16) -> Self {
         Self { id, sequence }
     }
@@ -243,7 +244,7 @@ fn ping_once(
     source: Option<IpAddr>,
     destination: IpAddr,
     size: usize,
-    echo: EchoIdAndSeq,
+    echo: EchoRequestKey,
 ) -> nix::Result<()> {
     let socket = open_icmp_socket(source, destination, Fragmentation::Allowed)?;
     let packet = build_echo_request(destination, size, echo);
@@ -302,7 +303,7 @@ fn set_dont_fragment(socket: &OwnedFd, destination: IpAddr) -> nix::Result<()> {
 fn build_echo_request(
     destination: IpAddr,
     size: usize,
-    EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
+    EchoRequestKey { id, sequence }: EchoRequestKey,
 ) -> Vec<u8> {
     let kind = if destination.is_ipv4() { ICMP_ECHO_REQUEST } else { ICMPV6_ECHO_REQUEST };
 
@@ -323,7 +324,7 @@ fn build_echo_request(
 fn is_matching_echo_reply(
     source: IpAddr,
     packet: &[u8],
-    EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
+    EchoRequestKey { id, sequence }: EchoRequestKey,
 ) -> bool {
     let (icmp_start, reply_type) = match source {
         IpAddr::V4(_) => {
@@ -343,7 +344,7 @@ fn is_matching_echo_reply(
 
 #[cfg(test)]
 mod tests {
-    use super::{EchoIdAndSeq, IPV4_HEADER_BYTES, build_echo_request, is_matching_echo_reply};
+    use super::{EchoRequestKey, IPV4_HEADER_BYTES, build_echo_request, is_matching_echo_reply};
     use crate::reachability::ICMP_UNREACHABLE;
     use std::net::Ipv4Addr;
 
@@ -357,7 +358,7 @@ mod tests {
     #[test]
     fn a_request_has_a_good_checksum() {
         let packet =
-            build_echo_request(Ipv4Addr::LOCALHOST.into(), 2, EchoIdAndSeq::new(0xfff0, 0x1234));
+            build_echo_request(Ipv4Addr::LOCALHOST.into(), 2, EchoRequestKey::new(0xfff0, 0x1234));
 
         let words = packet.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]));
         let sum: u32 = words.sum();
@@ -368,8 +369,8 @@ mod tests {
     #[test]
     fn only_the_answer_counts() {
         let source = Ipv4Addr::LOCALHOST.into();
-        let echo = EchoIdAndSeq::new(7, 1);
-        let next_echo = EchoIdAndSeq::new(7, 2);
+        let echo = EchoRequestKey::new(7, 1);
+        let next_echo = EchoRequestKey::new(7, 2);
         // An IPv4 header, and an echo reply with id 7 and sequence number 1.
         let mut packet = vec![0x45; IPV4_HEADER_BYTES];
         packet.extend([0, 0, 0, 0, 0, 7, 0, 1]);

@@ -78,7 +78,7 @@ pub struct Route {
 /// A route together with its interface's name. The name is needed because the interface's index may
 /// have changed by the time the route is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteWithIfName {
+pub struct InterfaceRoute {
     pub dev: IfName,
     /// The route itself. Its `link` index is looked up from `dev` when the route is added or
     /// deleted.

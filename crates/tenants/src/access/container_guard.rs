@@ -22,7 +22,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 
-pub type AttachmentAndNetwork<'a> = (&'a AttachmentRecord, Option<&'a NetworkSpec>);
+pub type GuardedAttachment<'a> = (&'a AttachmentRecord, Option<&'a NetworkSpec>);
 
 #[derive(Debug, Default)]
 pub struct GuardTableState(Option<NftTableSnapshot>);
@@ -40,7 +40,7 @@ impl GuardTableState {
     pub fn has_drift(
         &self,
         ctx: &Context,
-        attachment: AttachmentAndNetwork<'_>,
+        attachment: GuardedAttachment<'_>,
         present: &[Link],
     ) -> Result<bool> {
         let (record, _) = attachment;
@@ -82,7 +82,7 @@ impl GuardTableState {
     fn select_relevant<'a>(
         &self,
         ctx: &Context,
-        attachments: &[AttachmentAndNetwork<'a>],
+        attachments: &[GuardedAttachment<'a>],
     ) -> Result<Option<Vec<KnownAttachment<'a>>>> {
         let mut known = Vec::new();
         for &(record, network) in attachments {
@@ -120,7 +120,7 @@ struct KnownAttachment<'a> {
 /// attachment's link may still be waiting for the engine to move it there.
 pub fn sync_guard(
     ctx: &Context,
-    attachments: &[AttachmentAndNetwork<'_>],
+    attachments: &[GuardedAttachment<'_>],
     netns: &Netns,
 ) -> Result<()> {
     if !attachments.iter().any(|(record, _)| affects_guard(record)) {
@@ -200,7 +200,7 @@ fn has_leases(record: &AttachmentRecord) -> bool {
 
 fn update_guard(
     ctx: &Context,
-    attachments: &[AttachmentAndNetwork<'_>],
+    attachments: &[GuardedAttachment<'_>],
     removed: Option<&AttachmentRecord>,
     labels: &AccessLists,
     netns: &Netns,

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::desired::{AddressOwnerAndNames, AddressOwnerHash};
+use super::desired::{AddressOwnerHash, HashedAddressOwnership};
 use super::full_sync;
 use super::kernel_table::{ACCESS_TABLE, router_has_access_table};
 use crate::change_plan::ConvergePlan;
 use crate::incremental_table::group_attachments_by_tenant;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::AttachmentIdAndAccessListNames;
+use crate::mesh::member::AccessListIdentity;
 use crate::mesh::model::MeshChange;
 use crate::{access, lookup, router_snapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -21,7 +21,7 @@ use netpipe_context::Context;
 use netpipe_exec::dry_run;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftTable};
+use netpipe_sys::firewall::{DesiredTableContents, NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
 const ON_THIS_HOST: bool = true;
@@ -90,8 +90,7 @@ pub(crate) fn converge_renamed_attachment(
 ) -> Result<bool> {
     // A detaching attachment may still have its link, and so still needs its access lists.
     if after.detaching
-        || AttachmentIdAndAccessListNames::from_record(before)
-            == AttachmentIdAndAccessListNames::from_record(after)
+        || AccessListIdentity::from_record(before) == AccessListIdentity::from_record(after)
     {
         return Ok(false);
     }
@@ -193,7 +192,7 @@ fn patch_table_for_attachments(
 #[derive(Default)]
 struct ComparedEntries {
     actual: NftTableSnapshot,
-    desired: DesiredChainsAndElements,
+    desired: DesiredTableContents,
 }
 
 /// Returns whether patching `entries`, which belong to `records`, removes the table's last list.
@@ -293,13 +292,13 @@ fn current_record_by_address<'r>(
 }
 
 fn add_desired_entries_for_ip(
-    desired: &mut DesiredChainsAndElements,
+    desired: &mut DesiredTableContents,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    let member = AttachmentIdAndAccessListNames::from_record(record);
-    let ownership = AddressOwnerAndNames::new(&member, ON_THIS_HOST);
+    let member = AccessListIdentity::from_record(record);
+    let ownership = HashedAddressOwnership::new(&member, ON_THIS_HOST);
     desired.elements.extend(ownership.build_set_elements(ip));
     access::desired::add_desired_chains_for_attachment_ip(desired, managed_networks, record, ip);
 }
@@ -333,7 +332,7 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
         let mut actual = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?
             .entries;
-        let mut desired = DesiredChainsAndElements::default();
+        let mut desired = DesiredTableContents::default();
         add_desired_entries_for_ip(&mut desired, &managed_networks, record, ip);
         hide_entries_to_keep(&mut actual, &managed_networks, record, ip);
 
@@ -405,7 +404,7 @@ pub(crate) fn apply_remote_container_name_changes(
 
     // An address that has ended up without an owner gets no elements, so the patch deletes its old
     // ones.
-    let mut desired = DesiredChainsAndElements::default();
+    let mut desired = DesiredTableContents::default();
     for (ip, ownership) in replay.ownerships {
         if let Some(ownership) = ownership {
             desired.elements.extend(ownership.build_set_elements(ip));
@@ -425,7 +424,7 @@ struct NameReplay {
     /// The table's set elements for the addresses in `ownerships`.
     actual: NftTableSnapshot,
     /// Each changed address with its ownership after the changes. `None` if it has no owner.
-    ownerships: BTreeMap<IpAddr, Option<AddressOwnerAndNames>>,
+    ownerships: BTreeMap<IpAddr, Option<HashedAddressOwnership>>,
     /// The first address of a local attachment to which another host gives names.
     first_disputed_ip: Option<IpAddr>,
 }
@@ -459,10 +458,10 @@ fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Resu
     Ok(replay)
 }
 
-fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &MeshChange) {
+fn apply_name_change(ownership: &mut Option<HashedAddressOwnership>, change: &MeshChange) {
     match change {
         MeshChange::Named(_, member) => {
-            *ownership = Some(AddressOwnerAndNames::new(member, ON_OTHER_HOST));
+            *ownership = Some(HashedAddressOwnership::new(member, ON_OTHER_HOST));
         }
         MeshChange::Unnamed(_, owner) => {
             // Clear the names only if this attachment still owns the address: a renamed record is
@@ -479,7 +478,7 @@ fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &Mesh
 }
 
 struct AddressEntries {
-    ownership: Option<AddressOwnerAndNames>,
+    ownership: Option<HashedAddressOwnership>,
     /// The address's chains and set elements, including those that record `ownership`.
     entries: NftTableSnapshot,
 }
@@ -506,7 +505,7 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
 
     // The ownership says which names the address has, and so which keys to look up in the set of
     // names.
-    let ownership = AddressOwnerAndNames::parse_map_elements(&entries.elements).remove(&ip);
+    let ownership = HashedAddressOwnership::parse_map_elements(&entries.elements).remove(&ip);
     let name_keys = ownership.iter().flat_map(|ownership| ownership.name_set_keys(ip));
     for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
         if let Some(element) = table.get_element(&set, &key)? {

@@ -12,7 +12,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::router::stale::StaleRouterEntries;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{OpenNftTable, SetElement};
@@ -24,9 +24,9 @@ pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDe
     layout: desired::build_nft_table_skeleton,
     describe: desired::describe_access_list_drift,
     stale: |patch| {
-        StaleFlowsAndSetElements::AddressOwners(Box::new(
-            desired::find_ips_changing_owner_in_patch(patch),
-        ))
+        StaleRouterEntries::AddressOwners(Box::new(desired::find_ips_changing_owner_in_patch(
+            patch,
+        )))
     },
 };
 

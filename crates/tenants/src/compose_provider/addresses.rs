@@ -8,7 +8,7 @@ use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::address::{AddressRequesterKind, ip_and_mac_in_use};
-use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
+use netpipe_registry::compose::{ComposeServiceRecord, NetworkScopedIp};
 use netpipe_registry::{Registry, pool};
 use netpipe_spec::{DeclaredNetworkResources, IpReservationSpec, NetworkName, NetworkSpec};
 
@@ -35,12 +35,12 @@ pub fn resolve_auto_addresses(
 pub fn list_reserved_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,
-) -> Result<Vec<NetworkAndIp>> {
+) -> Result<Vec<NetworkScopedIp>> {
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
     let reservations = ctx.registry()?.compose_reservations(record, &claim.name)?;
-    let to_address = |(ip, _)| NetworkAndIp::new(&claim.name, ip);
+    let to_address = |(ip, _)| NetworkScopedIp::new(&claim.name, ip);
     Ok(reservations.into_iter().map(to_address).collect())
 }
 
@@ -91,8 +91,8 @@ pub fn commit_record_and_addresses(
 #[derive(Default)]
 pub struct ReservationChanges {
     /// Each address with its note.
-    pub to_reserve: Vec<(NetworkAndIp, String)>,
-    pub to_free: Vec<NetworkAndIp>,
+    pub to_reserve: Vec<(NetworkScopedIp, String)>,
+    pub to_free: Vec<NetworkScopedIp>,
 }
 
 fn plan_reservations(
@@ -131,10 +131,11 @@ fn plan_reservations(
             _ => {}
         }
         let note = record.reservation_note(request.label.as_deref());
-        changes.to_reserve.push((NetworkAndIp::new(name, ip), note));
+        changes.to_reserve.push((NetworkScopedIp::new(name, ip), note));
     }
 
-    changes.to_free = Vec::from_iter(unmatched.iter().map(|(ip, _)| NetworkAndIp::new(name, *ip)));
+    changes.to_free =
+        Vec::from_iter(unmatched.iter().map(|(ip, _)| NetworkScopedIp::new(name, *ip)));
     Ok(changes)
 }
 

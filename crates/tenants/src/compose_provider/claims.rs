@@ -4,7 +4,7 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::object_claims::{NetworkBridgeOrTunnelName, network_objects_of_compose_service};
+use crate::object_claims::{SharedObjectName, network_objects_of_compose_service};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, bridge_record, linux_bridge, ovs_bridge};
@@ -106,7 +106,7 @@ pub fn identify_objects(
 pub fn list_claimed_objects(
     ctx: &Context,
     record: &ComposeServiceRecord,
-) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
+) -> Result<Vec<(SharedObjectName, bool)>> {
     let mut objects = network_objects_of_compose_service(record);
     for (object, is_creator) in &mut objects {
         *is_creator = *is_creator && !is_replaced(ctx, record, object)?;
@@ -117,9 +117,9 @@ pub fn list_claimed_objects(
 fn is_replaced(
     ctx: &Context,
     record: &ComposeServiceRecord,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
 ) -> Result<bool> {
-    use NetworkBridgeOrTunnelName::{Bridge, Network, Tunnel};
+    use SharedObjectName::{Bridge, Network, Tunnel};
 
     let registry = ctx.registry()?;
     Ok(match (object, &record.bridge, &record.network, &record.tunnel) {

@@ -9,7 +9,7 @@ pub mod claims;
 pub mod release;
 
 use crate::object_claims::{
-    NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, lock_all_claims_on_host,
+    ObjectUsageReader, ObjectUser, SharedObjectName, lock_all_claims_on_host,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -68,13 +68,13 @@ pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeService
             })
         };
         if let Some(claim) = &mut record.bridge {
-            claim.created |= is_heir(NetworkBridgeOrTunnelName::Bridge(claim.name.clone()));
+            claim.created |= is_heir(SharedObjectName::Bridge(claim.name.clone()));
         }
         if let Some(claim) = &mut record.network {
-            claim.created |= is_heir(NetworkBridgeOrTunnelName::Network(claim.name.clone()));
+            claim.created |= is_heir(SharedObjectName::Network(claim.name.clone()));
         }
         if let Some(claim) = &mut record.tunnel {
-            claim.created |= is_heir(NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()));
+            claim.created |= is_heir(SharedObjectName::Tunnel(claim.name.clone()));
         }
         records.push(record);
     }

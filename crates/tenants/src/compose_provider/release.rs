@@ -4,7 +4,7 @@
 
 use super::claims::{self, find_claimed_bridge};
 use crate::object_claims::{
-    NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, release_and_delete_if_last_user,
+    ObjectUsageReader, ObjectUser, SharedObjectName, release_and_delete_if_last_user,
 };
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
@@ -51,14 +51,14 @@ pub fn take_down(ctx: &Context, mut record: ComposeServiceRecord) -> Result<Comp
 pub fn release_objects(
     ctx: &Context,
     record: &mut ComposeServiceRecord,
-    is_dropped: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
+    is_dropped: impl Fn(&SharedObjectName) -> bool,
 ) -> Result<ComposeReleaseOutcome> {
     let mut objects = claims::list_claimed_objects(ctx, record)?;
     objects.retain(|(object, _)| is_dropped(object));
 
     let mut outcome = ComposeReleaseOutcome::default();
     for (object, _) in &objects {
-        if let NetworkBridgeOrTunnelName::Network(name) = object {
+        if let SharedObjectName::Network(name) = object {
             release_reserved_addresses(ctx, record, name, &mut outcome)?;
         }
     }
@@ -75,9 +75,9 @@ pub fn release_objects(
         }
         fault_injection::inject_if_due("a removal")?;
         match object {
-            NetworkBridgeOrTunnelName::Bridge(_) => record.bridge = None,
-            NetworkBridgeOrTunnelName::Network(_) => record.network = None,
-            NetworkBridgeOrTunnelName::Tunnel(_) => record.tunnel = None,
+            SharedObjectName::Bridge(_) => record.bridge = None,
+            SharedObjectName::Network(_) => record.network = None,
+            SharedObjectName::Tunnel(_) => record.tunnel = None,
         }
     }
     Ok(outcome)
@@ -87,7 +87,7 @@ pub fn release_objects(
 pub fn list_objects_to_remove(
     ctx: &Context,
     record: &ComposeServiceRecord,
-) -> Result<Vec<NetworkBridgeOrTunnelName>> {
+) -> Result<Vec<SharedObjectName>> {
     let mut usage_reader = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
     for (object, is_creator) in claims::list_claimed_objects(ctx, record)? {
@@ -103,13 +103,13 @@ pub fn list_objects_to_remove(
 fn release_object(
     ctx: &Context,
     record: &ComposeServiceRecord,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     is_creator: bool,
 ) -> Result<bool> {
     let user = ObjectUser::from(record);
     let read_usage = || ObjectUsageReader::new(ctx).read_usage(object);
     match object {
-        NetworkBridgeOrTunnelName::Tunnel(name) => {
+        SharedObjectName::Tunnel(name) => {
             // An edit replaces a tunnel, and a failed `up` removes its new one, whoever is on the bridge.
             let was_up = record.tunnel.iter().any(|claim| claim.encap.is_some());
             if record.leaving
@@ -119,7 +119,7 @@ fn release_object(
                 reject_tunnel_of_used_bridge(ctx, name)?;
             }
         }
-        NetworkBridgeOrTunnelName::Bridge(_) => {
+        SharedObjectName::Bridge(_) => {
             // Only services record which addresses they need.
             let others = read_usage()?.users_besides(&user);
             let is_service = |other: &ObjectUser| matches!(other, ObjectUser::Provider { .. });
@@ -127,7 +127,7 @@ fn release_object(
                 remove_unshared_bridge_addresses(ctx, record, &others)?;
             }
         }
-        NetworkBridgeOrTunnelName::Network(_) => {
+        SharedObjectName::Network(_) => {
             if let Some(reason) = describe_guard_of_others(ctx, record)?
                 && read_usage()?.is_removed_when_released_by(&user, is_creator)
             {

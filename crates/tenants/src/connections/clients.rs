@@ -35,12 +35,12 @@ pub struct BackendConnectionCounts {
     /// The connections of the backend's first few clients, by client address. Empty unless the host
     /// is drained.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
-    pub clients: BTreeMap<IpAddr, OpenAndIdleCounts>,
+    pub clients: BTreeMap<IpAddr, ClientConnectionCounts>,
 }
 
 /// The TCP connections of one client to one container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenAndIdleCounts {
+pub struct ClientConnectionCounts {
     pub open: usize,
     pub idle: usize,
     /// Whether the client uses netpipe's discovery to find its servers.
@@ -192,8 +192,8 @@ fn select_drain_relevant_connections(
 
 fn count_connections_of_first_clients(
     connections: &[ClientConnection],
-) -> BTreeMap<IpAddr, OpenAndIdleCounts> {
-    let mut clients = BTreeMap::<IpAddr, OpenAndIdleCounts>::new();
+) -> BTreeMap<IpAddr, ClientConnectionCounts> {
+    let mut clients = BTreeMap::<IpAddr, ClientConnectionCounts>::new();
     for connection in connections {
         let ip = connection.socket.client;
         let is_reported = clients.len() < MAX_REPORTED_CLIENTS || clients.contains_key(&ip);

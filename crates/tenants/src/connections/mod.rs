@@ -4,7 +4,7 @@
 mod clients;
 
 pub use clients::BackendConnectionCounts;
-pub(crate) use clients::OpenAndIdleCounts;
+pub(crate) use clients::ClientConnectionCounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::connections::{
-    BackendConnectionCounts, OpenAndIdleCounts, ask_hosts_to_count_or_close_flows,
+    BackendConnectionCounts, ClientConnectionCounts, ask_hosts_to_count_or_close_flows,
 };
 use crate::mesh::{self, unreachable_hosts};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -253,7 +253,7 @@ fn find_client<'r>(
     })
 }
 
-fn explain_open_connections(client: &OpenAndIdleCounts) -> &'static str {
+fn explain_open_connections(client: &ClientConnectionCounts) -> &'static str {
     if client.idle == client.open {
         "idle, and kept for reuse; shorten that client's keep-alive time"
     } else if client.uses_discovery {

@@ -10,7 +10,7 @@ use crate::nft::table_owner_comment;
 use crate::nft_diff;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_plan::{HostOrRouterNetns, Step};
+use netpipe_plan::{RouterStepNetns, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::BridgeOrPortFlag;
@@ -84,7 +84,7 @@ impl IsolationChanges {
                 };
                 table.elements.extend(store_elements);
                 let translated_subnets = Vec::new();
-                let host = HostOrRouterNetns::Host;
+                let host = RouterStepNetns::Host;
                 nft_diff::plan_table_change(&host, existing, table, translated_subnets)
             }
         };

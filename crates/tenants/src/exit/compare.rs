@@ -13,7 +13,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::firewall_check::sample_external_address;
 use netpipe_plan::router::{names, tenant_snat_range};
-use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
+use netpipe_plan::{RouterStep, RouterStepNetns, TenantExitRoutingStep};
 use netpipe_spec::{IfName, TenantExitSelector};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{IpFamily, NftTableSnapshot, SetElement};
@@ -81,12 +81,9 @@ fn plan_exit_table_changes(
     // `flow_deletion` deletes the stale ones.
     let translated_subnets = Vec::new();
     let table_change = match desired {
-        Some(table) => nft_diff::plan_table_change(
-            &HostOrRouterNetns::Host,
-            existing,
-            table,
-            translated_subnets,
-        ),
+        Some(table) => {
+            nft_diff::plan_table_change(&RouterStepNetns::Host, existing, table, translated_subnets)
+        }
         None => {
             existing.map(|table| nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no exit"))
         }
@@ -194,7 +191,7 @@ fn routing_step_to_planned_change(
     description: String,
     step: TenantExitRoutingStep,
 ) -> PlannedChange {
-    PlannedChange::from_step(description, &HostOrRouterNetns::Host, RouterStep::Exit(step))
+    PlannedChange::from_step(description, &RouterStepNetns::Host, RouterStep::Exit(step))
 }
 
 /// Plans to delete the outbound connections of each tenant whose uplink appears in the `changed`

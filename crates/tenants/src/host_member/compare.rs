@@ -18,7 +18,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_host::address::shadowing::MIN_NON_DEFAULT_PREFIX_LEN;
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
-use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::RouterStepNetns;
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, escape_and_truncate, subnets_overlap};
@@ -116,7 +116,7 @@ fn plan_filter_table_change(
 
     let desired = build_host_filter_table(store, members);
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, desired, translated_subnets))
+    Ok(nft_diff::plan_table_change(&RouterStepNetns::Host, existing, desired, translated_subnets))
 }
 
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
@@ -276,7 +276,7 @@ fn plan_route_differences(
     existing: &[StaticRoute<u32>],
     desired: &[StaticRoute<u32>],
 ) -> Vec<PlannedChange> {
-    let host = HostOrRouterNetns::Host;
+    let host = RouterStepNetns::Host;
     let to_object =
         |route: &StaticRoute<u32>| NetnsConfigObject::Route(route.with_link(Some(link.clone())));
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use crate::change_plan::PlannedChange;
-use crate::managed_network::TenantNameAndManagedNetworks;
+use crate::managed_network::TenantNetworksView;
 use crate::mesh::port_claims;
 use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_ifname, rule};
 use crate::ports::desired::to_l4_protocol;
@@ -17,7 +17,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
 use netpipe_exec::dns::port_redirect::DNS_PORT;
 use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortProtocol, TenantName};
 use netpipe_sys::firewall::NftExpr::{self, Accept, ToLocal};
@@ -51,11 +51,11 @@ impl OpenPortRange {
 /// changes them in normal operation, and the agent applies those changes.
 pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     records: &[AttachmentRecord],
     is_check: bool,
 ) -> Result<Option<PlannedChange>> {
-    let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
+    let netns = RouterStepNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
     let existing = read_dnat_table_in_router(ctx, tenant.name)?;
 
     // Without an attachment of the host that opens a port, there is nothing to redirect, and any
@@ -89,7 +89,7 @@ fn find_member_with_open_ports<'r>(
     has_open_ports.then_some(member)
 }
 
-fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
+fn plan_table_deletion(netns: &RouterStepNetns) -> PlannedChange {
     let description = format!("no open port of the host needs the nftables table `{TABLE_NAME}`");
     let known_elements = [].into();
     let step = RouterStep::DelTable(TABLE_NAME, known_elements);
@@ -227,7 +227,7 @@ fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> 
 /// Builds the table with its rules and redirect maps. The caller fills the set of published ports.
 fn build_host_gateway_dnat_table(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
     let chain = base_chain("host", NfHook::Prerouting, DSTNAT_PRIORITY, build_dnat_rules(member));
@@ -257,10 +257,7 @@ fn build_host_gateway_dnat_table(
 }
 
 /// Returns the tenant's gateways, and Docker's `host-gateway` addresses outside its subnets.
-fn list_redirected_ips(
-    ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
-) -> Result<Vec<IpAddr>> {
+fn list_redirected_ips(ctx: &Context, tenant: TenantNetworksView<'_>) -> Result<Vec<IpAddr>> {
     let mut ips = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
         ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));

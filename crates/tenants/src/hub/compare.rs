@@ -12,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, names};
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_spec::{FabricTransport, IfName};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
@@ -109,7 +109,7 @@ fn plan_former_transport_removal(
     for name in former {
         hub_state.links.retain(|_, link| link.name != name.as_str());
         let description = format!("its link `{name}` belongs to another transport");
-        let netns = HostOrRouterNetns::Router(hub.into());
+        let netns = RouterStepNetns::Router(hub.into());
         changes.push(PlannedChange::from_step(description, &netns, RouterStep::DelPort(name)));
     }
     Ok(changes)
@@ -188,7 +188,7 @@ fn plan_extra_tunnel_deletion(
         surplus.remove(&tunnel.name);
     }
 
-    let step_netns = HostOrRouterNetns::Router(netns.into());
+    let step_netns = RouterStepNetns::Router(netns.into());
     let plan_deletion = |name: IfName| {
         let description = format!("no host needs its link `{name}`");
         PlannedChange::from_step(description, &step_netns, RouterStep::DelPort(name))

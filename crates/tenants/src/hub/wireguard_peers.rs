@@ -19,7 +19,7 @@ const NO_KEEPALIVE: u16 = 0;
 /// The maximum number of hosts that act as relays. Each host behind NAT pings every relay.
 const MAX_RELAYS: usize = 3;
 
-type NodeAndVtepRecords = (NodeRecord, VtepRecord);
+type FabricHostRecords = (NodeRecord, VtepRecord);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardPeer {
@@ -70,7 +70,7 @@ pub fn build_desired_peers(
 fn build_peer(
     overlay: &LocalOverlayConfig,
     local_vtep: Option<&VtepRecord>,
-    (node, vtep): &NodeAndVtepRecords,
+    (node, vtep): &FabricHostRecords,
     is_relay: bool,
 ) -> Option<WireguardPeer> {
     let key = vtep.wireguard?;
@@ -152,7 +152,7 @@ fn choose_keepalive(overlay: &LocalOverlayConfig, endpoint: Endpoint) -> u16 {
 }
 
 /// Returns the hosts that can act as relays, which needs a WireGuard port, in order of preference.
-pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
+pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&FabricHostRecords> {
     let FabricHosts(records_by_name) = hosts;
     let mut relays: Vec<_> = records_by_name
         .values()
@@ -170,12 +170,12 @@ fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
 /// Returns the relay between two hosts, or `None` if they communicate directly or no relay exists.
 /// Until both hosts reach a common relay, the first relay is the best guess.
 pub fn choose_relay_between_hosts<'h>(
-    first: &NodeAndVtepRecords,
-    second: &NodeAndVtepRecords,
-    relays: &[&'h NodeAndVtepRecords],
-) -> Option<&'h NodeAndVtepRecords> {
+    first: &FabricHostRecords,
+    second: &FabricHostRecords,
+    relays: &[&'h FabricHostRecords],
+) -> Option<&'h FabricHostRecords> {
     // A host's record lists the hosts that answer its pings.
-    let reaches = |(_, vtep): &NodeAndVtepRecords, (target, _): &NodeAndVtepRecords| {
+    let reaches = |(_, vtep): &FabricHostRecords, (target, _): &FabricHostRecords| {
         vtep.reachable_hosts.contains(&target.number)
     };
     let ((_, first_vtep), (_, second_vtep)) = (first, second);

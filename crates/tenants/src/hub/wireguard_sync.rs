@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_plan::router::{LocalOverlayConfig, names};
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_registry::fabric::VtepRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
@@ -59,7 +59,7 @@ pub(crate) fn plan_wireguard_change(
         removed_peers: peer_changes.to_remove,
         new_peers: peer_changes.to_set,
     };
-    let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
+    let step_netns = RouterStepNetns::Router(hub.netns.clone());
     Ok(Some(PlannedChange::from_step(description, &step_netns, step)))
 }
 

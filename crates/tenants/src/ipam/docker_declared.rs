@@ -7,7 +7,7 @@
 use ipnetwork::IpNetwork;
 
 use super::{network, network_records};
-use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
+use crate::object_usage::ownership::SharedObjectName;
 use crate::object_usage::query::ObjectUsageReader;
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
@@ -230,7 +230,7 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
             continue;
         }
 
-        let usage = usage_reader.read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?;
+        let usage = usage_reader.read_usage(&SharedObjectName::Network(name.clone()))?;
         if usage.users().is_empty() {
             unused.push((name, record));
         }

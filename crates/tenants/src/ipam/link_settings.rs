@@ -2,7 +2,7 @@
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::mtu_limits::{self, BridgeAndPortMtus};
+use netpipe_host::bridge::mtu_limits::{self, BridgeMtuSnapshot};
 use netpipe_plan::mtu::DEFAULT_MTU;
 use netpipe_plan::mtu::routed::RoutedMtuSubject;
 use netpipe_spec::{IfName, Mtu, NetworkSpec};
@@ -49,7 +49,7 @@ fn check_card(ctx: &Context, card: &IfName, mtu: Option<Mtu>) -> Result<()> {
 }
 
 fn check_bridge_carries(ctx: &Context, name: &IfName, mtu: u32) -> Result<()> {
-    let Some(bridge) = BridgeAndPortMtus::read(ctx, name)? else {
+    let Some(bridge) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(());
     };
     let limits = bridge.to_limits_for_one_link();

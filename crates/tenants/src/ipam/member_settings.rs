@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::multihomed::update_derived_routes_in_record;
-use netpipe_registry::inherited_settings::{InheritedAndOwnSettings, InheritedNetworkSettings};
+use netpipe_registry::inherited_settings::{InheritedNetworkSettings, SettingsInheritanceRecord};
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
 
@@ -18,7 +18,7 @@ use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
 /// `added` has an address for each subnet from [`list_subnets_needing_address`].
 pub fn build_updated_attachment_record(
     record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
     added: &[IpNetwork],
 ) -> AttachmentRecord {
@@ -74,7 +74,7 @@ pub(super) fn is_in_vlan_of(record: &AttachmentRecord, network: &NetworkSpec) ->
 /// user gave for the attachment stays.
 fn update_port_security(
     record: &mut AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
     if network.port_security == inherited.settings.port_security {
@@ -96,9 +96,9 @@ fn update_port_security(
 pub fn find_inherited_settings(
     record: &AttachmentRecord,
     original: Option<&InheritedNetworkSettings>,
-) -> Option<InheritedAndOwnSettings> {
+) -> Option<SettingsInheritanceRecord> {
     if let Some(recorded) = &record.inherited {
-        return Some(InheritedAndOwnSettings::clone(recorded));
+        return Some(SettingsInheritanceRecord::clone(recorded));
     }
 
     let original = original?;
@@ -111,7 +111,7 @@ pub fn find_inherited_settings(
             !original.gateways.contains(ip) && !original.default_route_via.contains(ip)
         });
     }
-    Some(InheritedAndOwnSettings {
+    Some(SettingsInheritanceRecord {
         settings: original.clone(),
         own_addresses: Vec::new(),
         // An old record does not say whether `--subnet` was given, so assume that it was, which
@@ -195,7 +195,7 @@ pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
 
 /// Returns whether an attachment gains and loses IP families together with its network. An
 /// attachment of a container engine never does, because the engine would not learn of the change.
-fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSettings) -> bool {
+fn inherits_ip_families(record: &AttachmentRecord, inherited: &SettingsInheritanceRecord) -> bool {
     // `auto` means that netpipe chooses the address, and `own_subnets` that the user has named the
     // subnets for that.
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
@@ -213,7 +213,7 @@ fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
 
 pub fn list_subnets_needing_address(
     record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) -> Vec<IpNetwork> {
     if !inherits_ip_families(record, inherited) {
@@ -248,7 +248,7 @@ pub fn find_obsolete_gateway(
 /// still to be allocated is represented by its subnet.
 pub(super) fn preview_updated_attachment_record(
     record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) -> AttachmentRecord {
     let missing = list_subnets_needing_address(record, inherited, network);
@@ -259,7 +259,7 @@ pub(super) fn preview_updated_attachment_record(
 /// attachment has no other address, or does not follow its network's IP families.
 fn drop_addresses_of_removed_family(
     record: &mut AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
     if !inherits_ip_families(record, inherited) {
@@ -279,7 +279,7 @@ fn drop_addresses_of_removed_family(
 /// Returns whether `auto` has certainly chosen the attachment's address `ip`.
 fn was_chosen_by_auto(
     record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     ip: IpAddr,
 ) -> bool {
     if inherited.own_addresses.contains(&ip) || record.reserved.contains(&ip) {
@@ -299,7 +299,7 @@ fn was_chosen_by_auto(
 /// of the network's subnets.
 fn sort_static_addresses_first(
     record: &mut AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
     record.addresses.sort_by_key(|address| {
@@ -316,7 +316,7 @@ fn sort_static_addresses_first(
 /// user specified is kept, except in a routed network, which allows only its subnet's length.
 fn resize_record_prefixes_to_new_subnets(
     record: &mut AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
     for address in &mut record.addresses {
@@ -339,7 +339,7 @@ fn resize_record_prefixes_to_new_subnets(
 fn replace_inherited_gateways_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
+    inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
     // Work out which gateways the network provided before, and which it provides now. It provides
@@ -394,7 +394,7 @@ pub(super) mod tests {
     pub fn sample_member(
         network: &NetworkSpec,
         addresses: &str,
-    ) -> (AttachmentRecord, InheritedAndOwnSettings) {
+    ) -> (AttachmentRecord, SettingsInheritanceRecord) {
         let record = json!({
             "version": 1, "host": "h", "target": "web", "ifname": "eth0", "state": "active", "boot_id": "b",
             "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,

@@ -18,7 +18,7 @@ use netpipe_host::setup;
 use netpipe_plan::router::allocation;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, host};
 use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use netpipe_store::Kv;
@@ -229,7 +229,7 @@ struct TenantNumbering {
     /// `None` if the network has no tenant.
     number: Option<u16>,
     /// The fabric's record of used numbers, if it has changed.
-    used_numbers_to_store: Option<UsedOrRetiredTenantNumbers>,
+    used_numbers_to_store: Option<TakenTenantNumbers>,
 }
 
 /// Chooses a tenant's number.
@@ -247,7 +247,7 @@ fn choose_tenant_number(
     };
     // Outside a fabric, no other host can still have a removed tenant, so no number is retired.
     if ctx.fabric_overlay().is_none() {
-        let no_retired_numbers = UsedOrRetiredTenantNumbers::default();
+        let no_retired_numbers = TakenTenantNumbers::default();
         let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
         return Ok(TenantNumbering { number: Some(number), used_numbers_to_store: None });
     }
@@ -255,7 +255,7 @@ fn choose_tenant_number(
     let registry = ctx.registry()?;
     let kv = ctx.records.kv()?;
     let numbers_in_use = networks.iter().filter_map(|(_, record)| record.router).collect();
-    let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
+    let recycle = |numbers: &mut TakenTenantNumbers| {
         numbers.free_removed_tenant_numbers(&numbers_in_use, unix_now_secs(), || {
             do_all_hosts_run_agents(kv)
         })

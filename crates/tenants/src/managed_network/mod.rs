@@ -48,14 +48,14 @@ pub struct ManagedNetworks {
 
 /// One tenant's view of the managed networks, for functions that work on a single tenant.
 #[derive(Clone, Copy)]
-pub struct TenantNameAndManagedNetworks<'s> {
+pub struct TenantNetworksView<'s> {
     pub managed_networks: &'s ManagedNetworks,
     pub name: &'s TenantName,
 }
 
 impl ManagedNetworks {
-    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNameAndManagedNetworks<'s> {
-        TenantNameAndManagedNetworks { managed_networks: self, name }
+    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNetworksView<'s> {
+        TenantNetworksView { managed_networks: self, name }
     }
 
     pub(crate) fn tenant_number_of(&self, spec: &NetworkSpec) -> Option<u16> {

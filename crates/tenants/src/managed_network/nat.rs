@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::{ManagedNetworks, gateway_addresses};
-use crate::connection_rate_limit::ConntrackSizeAndTenantShares;
+use crate::connection_rate_limit::ConnectionRateLimitInputs;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::IpFamily;
-use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
+use netpipe_sys::firewall::{MatchDirection, SubnetTrafficMatch};
 
 /// The host's NAT configuration. All tenants' routed networks share the same entries, so its size
 /// does not grow with the number of such tenants, except for those with a raised connection limit.
@@ -30,7 +30,7 @@ pub struct HostNatConfig {
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
     /// The inputs for limiting tenants' connection rates. `None` if there are no tenants, or the
     /// size of the host's conntrack table is unknown.
-    pub rates: Option<ConntrackSizeAndTenantShares>,
+    pub rates: Option<ConnectionRateLimitInputs>,
 }
 
 impl ManagedNetworks {
@@ -76,9 +76,9 @@ impl ManagedNetworks {
         }
     }
 
-    fn connection_rate_inputs(&self) -> Option<ConntrackSizeAndTenantShares> {
+    fn connection_rate_inputs(&self) -> Option<ConnectionRateLimitInputs> {
         let size = self.conntrack_size?;
-        let default_burst = ConntrackSizeAndTenantShares::default_tenant_burst(size);
+        let default_burst = ConnectionRateLimitInputs::default_tenant_burst(size);
         if default_burst == 0 {
             return None;
         }
@@ -91,7 +91,7 @@ impl ManagedNetworks {
                 larger_limits.insert(names::host_uplink_ifname(number), limit);
             }
         }
-        Some(ConntrackSizeAndTenantShares { size, larger_limits })
+        Some(ConnectionRateLimitInputs { size, larger_limits })
     }
 }
 
@@ -118,9 +118,9 @@ impl HostNatConfig {
 
     /// Returns the traffic that must be accepted, so that a drop policy in iptables' FORWARD chain
     /// does not block it.
-    pub fn flows_to_accept(&self) -> Vec<LinkAndSubnetMatch> {
+    pub fn flows_to_accept(&self) -> Vec<SubnetTrafficMatch> {
         let both_directions = |(link, subnet): &(String, IpNetwork)| {
-            MatchDirection::BOTH.map(|direction| LinkAndSubnetMatch {
+            MatchDirection::BOTH.map(|direction| SubnetTrafficMatch {
                 link: link.clone(),
                 subnet: *subnet,
                 direction,

@@ -9,7 +9,7 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::IfName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttachmentIdAndAccessListNames {
+pub struct AccessListIdentity {
     pub owner: AttachmentId,
     /// The name of the router-side or host-side end of the attachment's link. It stays the same
     /// when the container is renamed.
@@ -18,7 +18,7 @@ pub struct AttachmentIdAndAccessListNames {
     pub names: BTreeSet<String>,
 }
 
-impl AttachmentIdAndAccessListNames {
+impl AccessListIdentity {
     pub fn from_record(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref().or(record.host_ifname.as_ref());
         Self { owner: record.owner.clone(), port: port.cloned(), names: record.access_list_names() }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use member::AttachmentIdAndAccessListNames;
+use member::AccessListIdentity;
 use model::{Mesh, remote_host_of_address};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::Context;
@@ -258,7 +258,7 @@ fn decode_remote_attachment_names_by_ip<'k>(
     own_host: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     read_address_record: impl Fn(&[u8]) -> Option<AddressRecord>,
-) -> BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>> {
+) -> BTreeMap<TenantName, BTreeMap<IpAddr, AccessListIdentity>> {
     let mut by_tenant = BTreeMap::new();
     let own_prefix = keys::one_host_attachments_prefix(own_host);
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own_prefix)) {
@@ -270,7 +270,7 @@ fn decode_remote_attachment_names_by_ip<'k>(
         };
 
         let members: &mut BTreeMap<_, _> = by_tenant.entry(tenant.clone()).or_default();
-        for (ip, member) in AttachmentIdAndAccessListNames::address_map_from_record(&record) {
+        for (ip, member) in AccessListIdentity::address_map_from_record(&record) {
             // If two attachments list the address, the address record decides: a removed
             // container's record may still list an address that another container has since
             // received.

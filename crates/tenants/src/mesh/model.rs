@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::member::AttachmentIdAndAccessListNames;
+use super::member::AccessListIdentity;
 use super::services::{MeshBackend, MeshServices};
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::FabricHosts;
@@ -23,7 +23,7 @@ pub struct Mesh {
     /// The names of the other hosts' containers, by tenant and address. When reading from the
     /// store, this is filled only on request, for building access lists.
     #[serde(default)]
-    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>>,
+    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AccessListIdentity>>,
     /// The services, and their backends on the other hosts. When reading from the store, this is
     /// filled only on request. The agent's cached and saved copies always include it.
     #[serde(default)]
@@ -38,7 +38,7 @@ pub enum MeshChange {
     Route(IpAddr, Option<StaticRoute<IfName>>),
     /// An address now belongs to a container on another host, which has the given identity and
     /// names.
-    Named(IpAddr, AttachmentIdAndAccessListNames),
+    Named(IpAddr, AccessListIdentity),
     /// This attachment on another host no longer has the address.
     Unnamed(IpAddr, AttachmentId),
     /// A new service has this virtual address.

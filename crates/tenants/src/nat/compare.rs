@@ -23,7 +23,7 @@ use netpipe_host::nat_undo::NatUndoState;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
 use netpipe_plan::router::{NetnsConfigObject, PortForward};
-use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
+use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, Sysctl};
@@ -422,7 +422,7 @@ fn plan_nat_table_change(
     table: NftTable,
 ) -> Option<PlannedChange> {
     let masqueraded_subnets = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, masqueraded_subnets)
+    nft_diff::plan_table_change(&RouterStepNetns::Host, existing, table, masqueraded_subnets)
 }
 
 fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
@@ -489,7 +489,7 @@ fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) 
     }
 
     let address = NetnsConfigObject::Address(link.clone(), ip);
-    steps.push(HostOrRouterNetns::Host.wrap_step(RouterStep::Add(address)));
+    steps.push(RouterStepNetns::Host.wrap_step(RouterStep::Add(address)));
     steps
 }
 

@@ -4,9 +4,9 @@ use crate::change_plan::PlannedChange;
 use crate::managed_network::nat::HostNatConfig;
 use netpipe_base::Result;
 use netpipe_plan::router::names;
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_sys::firewall::IpFamily;
-use netpipe_sys::firewall::{self, AcceptRuleMatch, LinkAndSubnetMatch};
+use netpipe_sys::firewall::{self, AcceptRuleMatch, SubnetTrafficMatch};
 
 pub(crate) fn plan_missing_iptables_accept_rules(
     nat: &HostNatConfig,
@@ -19,7 +19,7 @@ pub(crate) fn plan_missing_iptables_accept_rules(
     let description = format!("a firewall rule is missing: {first}");
     Ok(Some(PlannedChange::from_step(
         description,
-        &HostOrRouterNetns::Host,
+        &RouterStepNetns::Host,
         RouterStep::AddRules(missing),
     )))
 }
@@ -31,7 +31,7 @@ pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<V
     let flows = nat.flows_to_accept();
     let mut changes = Vec::from_iter(plan_missing_iptables_accept_rules(nat)?);
 
-    let is_needed = |flow: &LinkAndSubnetMatch| {
+    let is_needed = |flow: &SubnetTrafficMatch| {
         flows.contains(flow)
             || nat.has_ipv4_tenant_uplinks() && flow.subnet == names::uplink_supernet(IpFamily::V4)
     };
@@ -40,7 +40,7 @@ pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<V
     if let Some(first) = surplus.first() {
         let description = format!("no network needs a firewall rule: {first}");
         let step = RouterStep::DelRules(surplus);
-        changes.push(PlannedChange::from_step(description, &HostOrRouterNetns::Host, step));
+        changes.push(PlannedChange::from_step(description, &RouterStepNetns::Host, step));
     }
     Ok(changes)
 }

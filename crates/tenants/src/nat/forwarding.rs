@@ -15,7 +15,7 @@ use crate::managed_network::nat::HostNatConfig;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::direct_route;
-use netpipe_host::direct_route::forwarding::{ForwardingPlanner, RouteUplinkAndSavedSysctls};
+use netpipe_host::direct_route::forwarding::{ForwardingPlanner, RouteForwardingInputs};
 use netpipe_host::nat_undo::NatUndoState;
 use netpipe_plan::router::names;
 use netpipe_plan::{NetnsSide, Step};
@@ -285,7 +285,7 @@ fn plan_global_ipv6_enable(
         undo_state.ipv6 = planner.sysctls_to_save();
         // The planner was made for direct routes. NAT has no route, so it passes a stand-in for the
         // route's link, and no saved values.
-        planner.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]))
+        planner.plan_enable(RouteForwardingInputs::new(DEFAULT_CONF_INTERFACE, &[]))
     })?;
     let description = "the host does not forward IPv6".into();
     Ok(PlannedChange::new(description, steps))
@@ -299,7 +299,7 @@ fn plan_global_ipv6_disable(
         let saved = std::mem::take(&mut undo_state.ipv6);
         // The final empty slice lists the other direct routes that still need forwarding: there are
         // none.
-        planner.plan_disable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved), &[])
+        planner.plan_disable(RouteForwardingInputs::new(DEFAULT_CONF_INTERFACE, &saved), &[])
     })?;
     let description = "the host forwards IPv6, but no network needs it".into();
     Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))

@@ -17,7 +17,7 @@ use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::nat_undo;
-use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::RouterStepNetns;
 use netpipe_plan::router::tenant_snat_range::{TenantSnatRange, is_tenant_router_address};
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_sys::firewall::IpFamily;
@@ -235,7 +235,7 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
         };
         let is_missing = matches!(&route, NetnsConfigObject::Route(route) if !routed_destinations.contains(&route.to));
         if is_missing && is_uplink_ready(&mut host, tenant_number, &link_by_address)? {
-            changes.push(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &route));
+            changes.push(PlannedChange::for_missing_object(&RouterStepNetns::Host, &route));
         }
     }
     Ok(changes)

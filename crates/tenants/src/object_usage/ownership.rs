@@ -8,13 +8,13 @@ use netpipe_registry::sharing::SharedObjectOwnership;
 use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_and_truncate};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NetworkBridgeOrTunnelName {
+pub enum SharedObjectName {
     Network(NetworkName),
     Bridge(IfName),
     Tunnel(IfName),
 }
 
-impl fmt::Display for NetworkBridgeOrTunnelName {
+impl fmt::Display for SharedObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Network(name) => write!(f, "network {name}"),

@@ -4,39 +4,39 @@
 //! Docker networks only in theirs. A user that is just being removed no longer counts. An
 //! unreadable record that mentions the object's name does, to be safe.
 
-use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
+use super::ownership::{ObjectUsage, ObjectUser, RecordedObjectUsers, SharedObjectName};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::bridge_record;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::docker::DockerNetworkRecord;
-use netpipe_registry::engine_records::ComposeAndDockerRecords;
+use netpipe_registry::engine_records::ContainerEngineRecords;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, NetworkName};
 
-pub(crate) enum NetworkBridgeOrTunnelRecord {
+pub(crate) enum SharedObjectRecord {
     Network(NetworkName, Box<NetworkRecord>),
     Bridge(Box<BridgeRecord>),
     Tunnel(Box<TunnelRecord>),
 }
 
-impl NetworkBridgeOrTunnelRecord {
-    pub(crate) fn find(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<Option<Self>> {
+impl SharedObjectRecord {
+    pub(crate) fn find(ctx: &Context, object: &SharedObjectName) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match object {
-            NetworkBridgeOrTunnelName::Network(name) => {
+            SharedObjectName::Network(name) => {
                 let record = registry.network_record(name)?;
                 record.map(|record| Self::Network(name.clone(), Box::new(record)))
             }
-            NetworkBridgeOrTunnelName::Bridge(name) => {
+            SharedObjectName::Bridge(name) => {
                 // Ignore a record that only describes the VLANs of the bridge's ports.
                 let record =
                     bridge_record::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
                 record.map(Box::new).map(Self::Bridge)
             }
-            NetworkBridgeOrTunnelName::Tunnel(name) => {
+            SharedObjectName::Tunnel(name) => {
                 registry.tunnel(name)?.map(Box::new).map(Self::Tunnel)
             }
         })
@@ -78,8 +78,8 @@ impl From<&ComposeServiceRecord> for ObjectUser {
 /// records of other hosts only for a network.
 pub struct ObjectUsageReader<'a> {
     ctx: &'a Context,
-    local_records: Option<ComposeAndDockerRecords>,
-    pub(crate) all_hosts_records: Option<ComposeAndDockerRecords>,
+    local_records: Option<ContainerEngineRecords>,
+    pub(crate) all_hosts_records: Option<ContainerEngineRecords>,
 }
 
 impl<'a> ObjectUsageReader<'a> {
@@ -87,29 +87,26 @@ impl<'a> ObjectUsageReader<'a> {
         Self { ctx, local_records: None, all_hosts_records: None }
     }
 
-    pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnelName) -> Result<ObjectUsage> {
-        self.read_usage_for_record(
-            object,
-            NetworkBridgeOrTunnelRecord::find(self.ctx, object)?.as_ref(),
-        )
+    pub fn read_usage(&mut self, object: &SharedObjectName) -> Result<ObjectUsage> {
+        self.read_usage_for_record(object, SharedObjectRecord::find(self.ctx, object)?.as_ref())
     }
 
     /// A `record` of `None` means that the object has no record.
     pub(crate) fn read_usage_for_record(
         &mut self,
-        object: &NetworkBridgeOrTunnelName,
-        record: Option<&NetworkBridgeOrTunnelRecord>,
+        object: &SharedObjectName,
+        record: Option<&SharedObjectRecord>,
     ) -> Result<ObjectUsage> {
         let ctx = self.ctx;
         let engine_records = self.read_engine_records(object)?;
         let mut usage = ObjectUsage {
-            recorded: record.map_or_default(NetworkBridgeOrTunnelRecord::recorded_users),
+            recorded: record.map_or_default(SharedObjectRecord::recorded_users),
             ..ObjectUsage::default()
         };
 
         add_compose_users(&mut usage, &engine_records.services, object);
         add_docker_users(ctx, &mut usage, &engine_records.docker_networks, object, record)?;
-        if let Some(NetworkBridgeOrTunnelRecord::Network(_, network)) = record {
+        if let Some(SharedObjectRecord::Network(_, network)) = record {
             add_address_pool_users(&mut usage, network);
         }
         if engine_records.unreadable_records_mention(object_name(object)) {
@@ -122,11 +119,11 @@ impl<'a> ObjectUsageReader<'a> {
     /// use.
     fn read_engine_records(
         &mut self,
-        object: &NetworkBridgeOrTunnelName,
-    ) -> Result<&ComposeAndDockerRecords> {
+        object: &SharedObjectName,
+    ) -> Result<&ContainerEngineRecords> {
         // For a network, the host `None` selects the records of all hosts.
         let (cached, host) = match object {
-            NetworkBridgeOrTunnelName::Network(_) => (&mut self.all_hosts_records, None),
+            SharedObjectName::Network(_) => (&mut self.all_hosts_records, None),
             _ => (&mut self.local_records, Some(self.ctx.host.as_str())),
         };
         Ok(match cached {
@@ -136,12 +133,10 @@ impl<'a> ObjectUsageReader<'a> {
     }
 }
 
-fn object_name(object: &NetworkBridgeOrTunnelName) -> &str {
+fn object_name(object: &SharedObjectName) -> &str {
     match object {
-        NetworkBridgeOrTunnelName::Network(name) => name.as_str(),
-        NetworkBridgeOrTunnelName::Bridge(name) | NetworkBridgeOrTunnelName::Tunnel(name) => {
-            name.as_str()
-        }
+        SharedObjectName::Network(name) => name.as_str(),
+        SharedObjectName::Bridge(name) | SharedObjectName::Tunnel(name) => name.as_str(),
     }
 }
 
@@ -149,8 +144,8 @@ fn add_docker_users(
     ctx: &Context,
     usage: &mut ObjectUsage,
     docker_networks: &[DockerNetworkRecord],
-    object: &NetworkBridgeOrTunnelName,
-    record: Option<&NetworkBridgeOrTunnelRecord>,
+    object: &SharedObjectName,
+    record: Option<&SharedObjectRecord>,
 ) -> Result<()> {
     for docker_network in docker_networks {
         if is_created_by_docker_network(docker_network, object) {
@@ -172,13 +167,13 @@ fn add_docker_users(
 fn docker_network_uses_object(
     ctx: &Context,
     docker_network: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnelName,
-    record: Option<&NetworkBridgeOrTunnelRecord>,
+    object: &SharedObjectName,
+    record: Option<&SharedObjectRecord>,
 ) -> Result<bool> {
-    if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record {
+    if let Some(SharedObjectRecord::Network(name, network)) = record {
         return Ok(docker_network_uses_netpipe_network(docker_network, name, network));
     }
-    if matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
+    if matches!(object, SharedObjectName::Network(_)) {
         return Ok(false);
     }
     Ok(links_of_docker_network(ctx, docker_network)?.contains(object))
@@ -189,7 +184,7 @@ fn docker_network_uses_object(
 fn add_compose_users(
     usage: &mut ObjectUsage,
     services: &[ComposeServiceRecord],
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
 ) {
     for service in services {
         let claims = network_objects_of_compose_service(service);
@@ -223,16 +218,16 @@ fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
 /// created for the service.
 pub fn network_objects_of_compose_service(
     record: &ComposeServiceRecord,
-) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
+) -> Vec<(SharedObjectName, bool)> {
     let mut objects = Vec::new();
     if let Some(claim) = &record.tunnel {
-        objects.push((NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()), claim.created));
+        objects.push((SharedObjectName::Tunnel(claim.name.clone()), claim.created));
     }
     if let Some(claim) = &record.network {
-        objects.push((NetworkBridgeOrTunnelName::Network(claim.name.clone()), claim.created));
+        objects.push((SharedObjectName::Network(claim.name.clone()), claim.created));
     }
     if let Some(claim) = &record.bridge {
-        objects.push((NetworkBridgeOrTunnelName::Bridge(claim.name.clone()), claim.created));
+        objects.push((SharedObjectName::Bridge(claim.name.clone()), claim.created));
     }
     objects
 }
@@ -242,13 +237,13 @@ pub fn network_objects_of_compose_service(
 pub fn links_and_networks_of_docker_network(
     ctx: &Context,
     docker_network: &DockerNetworkRecord,
-) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
+) -> Result<Vec<(SharedObjectName, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker_network)?;
     for (name, network) in ctx.registry()?.network_record_results()? {
         if network.is_ok_and(|network| {
             docker_network_uses_netpipe_network(docker_network, &name, &network)
         }) {
-            objects.push(NetworkBridgeOrTunnelName::Network(name));
+            objects.push(SharedObjectName::Network(name));
         }
     }
     Ok(objects
@@ -259,13 +254,13 @@ pub fn links_and_networks_of_docker_network(
 
 fn is_created_by_docker_network(
     docker_network: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
 ) -> bool {
     // The fields `bridge` and `tunnel` are set for links that were created for the Docker network.
     match object {
-        NetworkBridgeOrTunnelName::Network(_) => false,
-        NetworkBridgeOrTunnelName::Bridge(name) => docker_network.bridge.as_ref() == Some(name),
-        NetworkBridgeOrTunnelName::Tunnel(name) => docker_network.tunnel.as_ref() == Some(name),
+        SharedObjectName::Network(_) => false,
+        SharedObjectName::Bridge(name) => docker_network.bridge.as_ref() == Some(name),
+        SharedObjectName::Tunnel(name) => docker_network.tunnel.as_ref() == Some(name),
     }
 }
 
@@ -274,7 +269,7 @@ fn is_created_by_docker_network(
 fn links_of_docker_network(
     ctx: &Context,
     docker_network: &DockerNetworkRecord,
-) -> Result<Vec<NetworkBridgeOrTunnelName>> {
+) -> Result<Vec<SharedObjectName>> {
     // The Docker network's LINK argument names either a link of the host, or a netpipe network.
     let bridge = match docker_network.link_arg() {
         _ if docker_network.is_unmanaged_mirror() => None,
@@ -290,10 +285,7 @@ fn links_of_docker_network(
 
     // `tunnel` was created for the Docker network, and `joined_tunnel` existed before.
     let tunnels = docker_network.tunnel.iter().chain(&docker_network.joined_tunnel).cloned();
-    Ok(tunnels
-        .map(NetworkBridgeOrTunnelName::Tunnel)
-        .chain(bridge.map(NetworkBridgeOrTunnelName::Bridge))
-        .collect())
+    Ok(tunnels.map(SharedObjectName::Tunnel).chain(bridge.map(SharedObjectName::Bridge)).collect())
 }
 
 fn docker_network_uses_netpipe_network(

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use super::desired::to_l4_protocol;
 use super::ingress::TABLE_NAME;
 use crate::change_plan::PlannedChange;
-use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
+use crate::managed_network::{ManagedNetworks, TenantNetworksView};
 use crate::mesh::port_claims;
 use crate::nft::NAT_TABLE;
 use crate::{lookup, mesh, nft_diff};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::router::{PortForward, names};
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
@@ -220,7 +220,7 @@ pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConf
 /// does not exist yet.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     netns: Option<&Netns>,
     hosts: Option<&FabricHosts>,
     is_host_list_current: bool,
@@ -236,7 +236,7 @@ pub(crate) fn plan_ingress_table_change(
         return Ok(None);
     }
 
-    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, store));
+    let step_netns = RouterStepNetns::Router(names::router_netns_name(tenant.name, store));
     let managed_networks = tenant.managed_networks;
     let desired =
         hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant.name, hosts, store));
@@ -254,7 +254,7 @@ fn read_ingress_chains(netns: &Netns) -> Result<Option<NftTableSnapshot>> {
     netns.run_inside(|| nft_diff::read_table(TABLE_NAME, with_elements))?
 }
 
-fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
+fn plan_table_deletion(netns: &RouterStepNetns) -> PlannedChange {
     let description = format!("no port on every host needs the nftables table `{TABLE_NAME}`");
     // The empty set stands for the table's elements: the ingress table has none.
     let step = RouterStep::DelTable(TABLE_NAME, BTreeSet::new());
@@ -297,7 +297,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     };
 
     // The routes that lead replies back to the other hosts come and go together with the table.
-    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
+    let step_netns = RouterStepNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
     let plan_route = if needs_table {
         PlannedChange::for_missing_object
     } else {

@@ -26,7 +26,7 @@ use netpipe_plan::mtu::DEFAULT_MTU;
 use netpipe_plan::router::{
     NetnsConfigObject, PortForward, desired_objects_for_container_port, names,
 };
-use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
@@ -38,7 +38,7 @@ use netpipe_sys::netns::named_netns;
 /// Controls whether a plan may create or remove a router, and how thoroughly it compares the
 /// router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RouterCreateOrRemovePolicy {
+pub(crate) enum RouterSyncPolicy {
     /// The default comparison: checks the router's whole kernel state against the records. A router
     /// without networks is kept while it has containers, because the wrong store may be in use.
     None,
@@ -57,7 +57,7 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     Create,
 }
 
-impl RouterCreateOrRemovePolicy {
+impl RouterSyncPolicy {
     fn creates_unneeded_router(self) -> bool {
         self == Self::Create
     }
@@ -87,7 +87,7 @@ pub(crate) fn plan_router_changes(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     removed_networks: &[NamedNetworkSpec],
-    policy: RouterCreateOrRemovePolicy,
+    policy: RouterSyncPolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
     let netns_name = names::router_netns_name(tenant, store);
@@ -157,7 +157,7 @@ fn plan_router_contents(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
     desired: DesiredRouter,
-    policy: RouterCreateOrRemovePolicy,
+    policy: RouterSyncPolicy,
 ) -> Result<Vec<PlannedChange>> {
     // Install the access lists before anything that forwards packets.
     let access_change =
@@ -206,7 +206,7 @@ fn plan_extra_link_deletion(
         }
         if present.contains(&name) {
             steps.push(
-                HostOrRouterNetns::Router(netns_name.to_owned())
+                RouterStepNetns::Router(netns_name.to_owned())
                     .wrap_step(RouterStep::DelPort(name.clone())),
             );
         }
@@ -431,7 +431,7 @@ fn plan_small_nft_tables(
     let forwards = managed_networks.build_port_forwards(&publishers);
 
     let mut changes = Vec::new();
-    let step_netns = HostOrRouterNetns::Router(router.netns.clone());
+    let step_netns = RouterStepNetns::Router(router.netns.clone());
     for table in std::mem::take(&mut router.rules_only_tables) {
         changes.push(nft_diff::plan_rules_only_table_change(&step_netns, netns, table)?);
     }
@@ -629,6 +629,6 @@ fn plan_router_nft_table_change(
     };
     // A new router has no connections that began without NAT, so there are no stale flows to delete.
     let translated = if netns.is_some() { router.translated } else { Vec::new() };
-    let step_netns = HostOrRouterNetns::Router(router.netns);
+    let step_netns = RouterStepNetns::Router(router.netns);
     Ok(nft_diff::plan_table_change(&step_netns, existing, router.table, translated))
 }

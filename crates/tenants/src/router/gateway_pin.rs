@@ -10,7 +10,7 @@ use netpipe_context::Context;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names::ROUTER_PORT_MAC;
-use netpipe_plan::{HostOrRouterNetns, OvsStep, RouterStep, Step, VlanStep};
+use netpipe_plan::{OvsStep, RouterStep, RouterStepNetns, Step, VlanStep};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{fdb, ovsdb};
@@ -34,7 +34,7 @@ pub(super) fn plan_mac_steps(
         return Vec::new();
     }
 
-    let netns = HostOrRouterNetns::Router(router.netns.clone());
+    let netns = RouterStepNetns::Router(router.netns.clone());
     let mut steps = vec![netns.wrap_step(RouterStep::SetMac(name.clone(), ROUTER_PORT_MAC))];
     if let Some(link) = link.filter(|link| link.up && link.carrier) {
         let addresses = router_state.addresses.iter();

@@ -7,7 +7,7 @@ use super::desired::{DesiredRouter, RouterToHostVethPair};
 use crate::change_plan::PlannedChange;
 use netpipe_base::{Error, NsenterPrefix, Result, ResultExt as _};
 use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
-use netpipe_plan::{HostOrRouterNetns, RouterStep};
+use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_spec::{BytesPerSecond, IfName};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -21,8 +21,8 @@ pub(super) fn plan_rate_limit_changes(
     pair: &RouterToHostVethPair,
     host_end: Option<&Link>,
 ) -> Result<Vec<PlannedChange>> {
-    let mut outer = UplinkEnd::new(HostOrRouterNetns::Host, &pair.outside);
-    let mut inner = UplinkEnd::new(HostOrRouterNetns::Router(router.netns.clone()), &pair.inside);
+    let mut outer = UplinkEnd::new(RouterStepNetns::Host, &pair.outside);
+    let mut inner = UplinkEnd::new(RouterStepNetns::Router(router.netns.clone()), &pair.inside);
     if let Some(link) = host_end.filter(|link| link.has_qdisc) {
         outer.read_qdiscs(host, link)?;
     }
@@ -42,7 +42,7 @@ pub(super) fn plan_rate_limit_changes(
 }
 
 struct UplinkEnd<'a> {
-    netns: HostOrRouterNetns,
+    netns: RouterStepNetns,
     name: &'a IfName,
     index: u32,
     /// The qdiscs of the namespace, or none if this link has none.
@@ -50,7 +50,7 @@ struct UplinkEnd<'a> {
 }
 
 impl<'a> UplinkEnd<'a> {
-    fn new(netns: HostOrRouterNetns, name: &'a IfName) -> Self {
+    fn new(netns: RouterStepNetns, name: &'a IfName) -> Self {
         Self { netns, name, index: 0, qdiscs: Vec::new() }
     }
 

@@ -7,7 +7,7 @@ use super::veth_pair;
 use crate::change_plan::{self, PlannedChange};
 use crate::netns_diff::is_not_loopback_or_link_local6;
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::RouterStepNetns;
 use netpipe_plan::router::{NetnsConfigObject, tenant_snat_range};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -32,7 +32,7 @@ pub(super) fn plan_uplink_changes(
     let Some(link) = host_end.link else {
         for object in &router.outside {
             changes.push(
-                PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)
+                PlannedChange::for_missing_object(&RouterStepNetns::Host, object)
                     .without_description(),
             );
         }
@@ -43,7 +43,7 @@ pub(super) fn plan_uplink_changes(
     let actual = UplinkState::read(host, router, &link, &name)?;
     changes.extend(plan_ipv6_forwarding_reset(router, &name));
     for missing in router.outside.difference(&actual.objects) {
-        changes.push(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, missing));
+        changes.push(PlannedChange::for_missing_object(&RouterStepNetns::Host, missing));
     }
     changes.extend(plan_surplus_deletion(&router.outside, &actual.deletable));
     Ok(changes)
@@ -67,7 +67,7 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
     }
 
     let reset = ipv6_sysctl("force_forwarding", "0");
-    Some(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset).without_description())
+    Some(PlannedChange::for_missing_object(&RouterStepNetns::Host, &reset).without_description())
 }
 
 struct UplinkState {
@@ -138,7 +138,7 @@ fn plan_surplus_deletion(
     for object in deletable.difference(desired) {
         let is_replaced = object.replacement_key().is_some_and(|key| replaced_keys.contains(&key));
         if !is_replaced {
-            changes.push(PlannedChange::for_extra_object(&HostOrRouterNetns::Host, object));
+            changes.push(PlannedChange::for_extra_object(&RouterStepNetns::Host, object));
         }
     }
     changes

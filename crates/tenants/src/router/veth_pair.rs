@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::links;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
-use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
+use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
@@ -77,7 +77,6 @@ pub(crate) fn plan_veth_pair(
         mac: pair.outside_mac,
         mtu,
     };
-    steps
-        .extend([HostOrRouterNetns::Router(router.netns.clone()).wrap_step(create_pair), set_mark]);
+    steps.extend([RouterStepNetns::Router(router.netns.clone()).wrap_step(create_pair), set_mark]);
     Ok(HostVethEndPlan { link: None, steps })
 }

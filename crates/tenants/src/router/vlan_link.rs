@@ -14,7 +14,7 @@ use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
 use netpipe_host::bridge::{mtu_limits, mtu_refit};
 use netpipe_host::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::ownership;
-use netpipe_lookup::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{self, AttachPoint, RequestedBridge};
 use netpipe_lookup::ovs::OvsBridge;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::link_kind::{bridge, ovs};
@@ -22,7 +22,7 @@ use netpipe_plan::mtu::DEFAULT_MTU;
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_plan::router::names;
 use netpipe_plan::{
-    HostIpConfigStep, HostOrRouterNetns, NetnsSide, OvsStep, RouterStep, Step, VlanStep,
+    HostIpConfigStep, NetnsSide, OvsStep, RouterStep, RouterStepNetns, Step, VlanStep,
 };
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_spec::{IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, VlanId};
@@ -53,7 +53,7 @@ pub(crate) fn plan_bridge_setup(
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
 
     ownership::admit_attach_point(ctx, &attach_point)?;
-    if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = &attach_point
+    if let AttachPoint::Bridge(RequestedBridge::Existing(link)) = &attach_point
         && let Some(awaited) = ownership::find_wait_for_existing(ctx, link)?
     {
         return Err(awaited.to_error());
@@ -71,11 +71,11 @@ pub(crate) fn plan_bridge_setup(
     let accept_ra = linux_bridge::read_default_accept_ra;
     let is_down = attach_point.host_link().is_some_and(|link| !link.up);
     let steps = match &attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
+        AttachPoint::Bridge(RequestedBridge::Missing(_)) => {
             bridge::create_bridge_steps(name, store, &ctx.host, None, accept_ra().as_deref())
         }
         // A command was killed after it had created the bridge, but before it set the owner mark.
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
+        AttachPoint::Bridge(RequestedBridge::Existing(link))
             if bridge::is_half_created(link, store) =>
         {
             bridge::finish_creation_steps(link, store, accept_ra().as_deref())?
@@ -232,7 +232,7 @@ fn plan_fitting_veth_pair(
         }
     }
     let inside_mtu = RouterStep::Add(NetnsConfigObject::Mtu(pair.inside.clone(), mtus.link));
-    plan.steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
+    plan.steps.push(RouterStepNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
     Ok(plan)
 }
 
@@ -355,7 +355,7 @@ fn add_veth_to_ovs_vlan_steps(
     // as they are, so a checksum that is left to hardware would never be filled in.
     if switch.is_userspace() {
         let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
-        steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));
+        steps.push(RouterStepNetns::Router(router.netns.clone()).wrap_step(step));
     }
     if existing_port.is_some() {
         steps.push(delete_ovs_port_step(ctx, name, &router.mark));
@@ -415,7 +415,7 @@ pub(crate) fn plan_gateway_announcements(
             let moved = addresses.filter(|address| address.link == old.index && moves(address.ip));
             let moved = Vec::from_iter(moved.map(|address| address.ip.ip()));
             if !moved.is_empty() {
-                let netns = HostOrRouterNetns::Router(router.netns.clone());
+                let netns = RouterStepNetns::Router(router.netns.clone());
                 let step = RouterStep::Announce(new.clone(), moved);
                 changes.push(
                     PlannedChange::from_step(String::new(), &netns, step).without_description(),

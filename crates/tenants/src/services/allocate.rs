@@ -15,7 +15,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RECORD_VERSION};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_registry::service::{ServiceId, ServiceNameAndVips, ServiceRecord};
+use netpipe_registry::service::{ServiceId, ServiceMembership, ServiceRecord};
 use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
 
 type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
@@ -121,7 +121,7 @@ fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
     id: ServiceId,
-    service: &ServiceNameAndVips,
+    service: &ServiceMembership,
     created: &mut CreatedServiceIds,
 ) -> Result<Vec<IpAddr>> {
     let name = &service.name;

@@ -9,7 +9,7 @@ use super::desired::{self, BackendsByFrontend, Frontend, hairpin_set_and_key};
 use super::local_backends;
 use super::table::{self, SERVICES_TABLE};
 use crate::change_plan::{ConvergePlan, PlannedChange};
-use crate::managed_network::TenantNameAndManagedNetworks;
+use crate::managed_network::TenantNetworksView;
 use crate::mesh::{self, MeshSnapshot, unreachable_hosts};
 use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{lookup, netns_diff};
@@ -218,7 +218,7 @@ fn get_or_read_mesh<'c>(
 /// The caller must hold the services lock.
 pub(super) fn converge_tenant_nft_table(
     ctx: &Context,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     mesh_cache: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
     let changes = router_snapshot::with_freshly_read_snapshot(ctx, tenant, |router| {

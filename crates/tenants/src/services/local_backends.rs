@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::desired::{BackendOwnerHash, BackendsByFrontend, Frontend};
-use crate::managed_network::TenantNameAndManagedNetworks;
+use crate::managed_network::TenantNetworksView;
 use crate::mesh::services::MeshBackend;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -26,11 +26,11 @@ pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfNam
 }
 
 /// Attachments of one tenant, each paired with whether it should get new connections.
-pub(super) type BackendsWithEligibility<'r> = [(&'r AttachmentRecord, bool)];
+pub(super) type BackendEligibilityList<'r> = [(&'r AttachmentRecord, bool)];
 
 pub(super) fn add_to_frontends(
     frontends: &mut BackendsByFrontend,
-    backends: &BackendsWithEligibility<'_>,
+    backends: &BackendEligibilityList<'_>,
 ) {
     for (record, is_eligible) in backends.iter().filter(|(record, _)| !record.detaching) {
         let Some(backend) = MeshBackend::from_record(record) else {
@@ -54,9 +54,9 @@ pub(super) fn add_to_frontends(
 /// determine the port numbers that the host forwards to on the router.
 pub(super) fn add_to_shared_port_frontends(
     frontends: &mut BackendsByFrontend,
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     published: &[AttachmentRecord],
-    backends: &BackendsWithEligibility<'_>,
+    backends: &BackendEligibilityList<'_>,
 ) {
     let serving = backends.iter().filter(|(_, is_eligible)| *is_eligible);
     let owner_hashes = BTreeMap::from_iter(

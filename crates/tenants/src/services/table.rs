@@ -13,8 +13,8 @@ use crate::incremental_table::PatchableNftTableDefinition;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_lookup::router::RouterNetlinkDump;
-use netpipe_plan::HostOrRouterNetns;
-use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::RouterStepNetns;
+use netpipe_plan::router::stale::StaleRouterEntries;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_spec::TenantName;
 
@@ -24,7 +24,7 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
     layout: build_nft_maps_and_empty_chains,
     describe: describe_nft_table_difference,
     stale: |patch| {
-        StaleFlowsAndSetElements::Flows(conntrack_flows_made_stale_by_edit(&patch.element_changes))
+        StaleRouterEntries::Flows(conntrack_flows_made_stale_by_edit(&patch.element_changes))
     },
 };
 
@@ -55,7 +55,7 @@ pub(super) fn plan_table_and_route_changes(
     before: &BTreeSet<NetnsConfigObject>,
     after: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
-    let netns = HostOrRouterNetns::Router(router);
+    let netns = RouterStepNetns::Router(router);
     let is_explained = change.is_some();
     let deletions =
         before.difference(after).map(|route| PlannedChange::for_extra_object(&netns, route));

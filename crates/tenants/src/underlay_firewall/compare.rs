@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::desired::ControlPlanePortsAndLanLinks;
+use super::desired::UnderlayFirewallInputs;
 use crate::change_plan::PlannedChange;
 use crate::nft::{UNDERLAY_FIREWALL_TABLE, table_owner_comment};
 use crate::nft_diff;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::{Context, links};
-use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::RouterStepNetns;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::IfName;
 use netpipe_sys::link;
@@ -40,7 +40,7 @@ pub(crate) fn plan_host_table_change(
     }
 
     let store_ports = [membership.fabric.client_port(), membership.fabric.peer_port()];
-    let control_plane = ControlPlanePortsAndLanLinks {
+    let control_plane = UnderlayFirewallInputs {
         control_port: membership.fabric.control_port,
         store_ports: membership.etcd.is_none().then_some(store_ports),
         lans: find_fabric_lan_links(ctx, membership, hosts)?,
@@ -54,7 +54,7 @@ pub(crate) fn plan_host_table_change(
         store,
     );
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, translated_subnets))
+    Ok(nft_diff::plan_table_change(&RouterStepNetns::Host, existing, table, translated_subnets))
 }
 
 /// Plans the deletion of the host's fabric table, unless it belongs to another store.

@@ -65,7 +65,7 @@ const LAN_LINKS_SET: &str = "lans";
 /// The inputs of the host's nftables table for the fabric, other than the hosts and the tunnel's
 /// settings.
 #[derive(Debug, Default)]
-pub struct ControlPlanePortsAndLanLinks {
+pub struct UnderlayFirewallInputs {
     pub control_port: u16,
     /// The client port and the peer port of netpipe's built-in store. `None` if the store is an
     /// external etcd.
@@ -83,7 +83,7 @@ const ANTI_SPOOF_RULE_COMMENT: &str = "no container sends as a host";
 pub fn build_host_nft_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
-    control_plane: &ControlPlanePortsAndLanLinks,
+    control_plane: &UnderlayFirewallInputs,
     store: StoreId,
 ) -> NftTable {
     let senders_set = build_nft_address_set("hosts", IpFamily::from_ip(overlay.local));
@@ -268,7 +268,7 @@ pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Opti
 
 fn build_output_rules(
     overlay: &LocalOverlayConfig,
-    control_plane: &ControlPlanePortsAndLanLinks,
+    control_plane: &UnderlayFirewallInputs,
 ) -> Vec<NftRule> {
     // Do not track tunnel packets, whose two directions have different ports anyway. NAT skips
     // untracked packets, so it never gives these packets the host's address.
@@ -367,7 +367,7 @@ fn build_sender_elements(
 /// with a special TTL, and the receiver's `input` chain drops marked packets.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
-    control_plane: &ControlPlanePortsAndLanLinks,
+    control_plane: &UnderlayFirewallInputs,
 ) -> NftChain {
     let drop_port = |(protocol, port)| rule!("the fabric's ports" => NftExpr::Port(protocol, Destination, port), Drop);
     let mut rules: Vec<_> = control_plane
@@ -429,7 +429,7 @@ struct StoreConnectionLimits {
 }
 
 impl StoreConnectionLimits {
-    fn new(control_plane: &ControlPlanePortsAndLanLinks) -> Self {
+    fn new(control_plane: &UnderlayFirewallInputs) -> Self {
         let mut limits = Self::default();
         if let Some([client_port, peer_port]) = control_plane.store_ports {
             limits.add_port(client_port, MAX_CLIENT_CONNECTIONS_PER_IP, "clients");

@@ -225,13 +225,13 @@ impl ResourceChange {
 type SectionPlan<T> = (Vec<(ResourceChange, Result<T>)>, usize);
 
 /// A planned change, with the commands that are equivalent to it.
-type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
+type DryRunChange = (ResourceChange, Result<Vec<String>>);
 
 #[derive(Debug, Default)]
 pub struct ApplyPlan {
     /// The changes in the order of the preview. This is the order in which they would run, except
     /// that VLANs are listed after bridges.
-    pub changes: Vec<ChangeWithCommands>,
+    pub changes: Vec<DryRunChange>,
     /// The number of objects that already match the file.
     pub unchanged: usize,
     /// The additional objects that `--prune` would remove.

@@ -90,7 +90,7 @@ pub(super) fn plan_network(
     };
     match planned {
         Ok(planned) if planned.changes_nothing() => None,
-        Ok(TaskWithReasons { task, reasons }) => {
+        Ok(ExplainedNetworkTask { task, reasons }) => {
             change.reasons.extend(reasons);
             Some((change, Ok(task)))
         }
@@ -99,12 +99,12 @@ pub(super) fn plan_network(
 }
 
 /// A task for a registered network, with its effects on this host as phrases for the user.
-struct TaskWithReasons {
+struct ExplainedNetworkTask {
     task: NetworkTask,
     reasons: Vec<String>,
 }
 
-impl TaskWithReasons {
+impl ExplainedNetworkTask {
     fn changes_nothing(&self) -> bool {
         self.reasons.is_empty()
             && matches!(&self.task, NetworkTask::Repair(_, repairs) if repairs.is_empty())
@@ -119,12 +119,12 @@ fn plan_repairs(
     record: &NetworkRecord,
     spec: &NetworkSpec,
     compared_objects: &mut BTreeSet<ObjectId>,
-) -> Result<TaskWithReasons> {
+) -> Result<ExplainedNetworkTask> {
     let repairs = plan_router_and_nat_repairs(host_records, spec, compared_objects)?;
     let mut reasons =
         describe_member_updates(host_records.ctx, name, record, &host_records.pruned_attachments)?;
     reasons.extend_from_slice(&repairs.reasons);
-    Ok(TaskWithReasons { task: NetworkTask::Repair(name.clone(), repairs), reasons })
+    Ok(ExplainedNetworkTask { task: NetworkTask::Repair(name.clone(), repairs), reasons })
 }
 
 fn plan_existing_network_edit(
@@ -132,7 +132,7 @@ fn plan_existing_network_edit(
     name: &NetworkName,
     record: &NetworkRecord,
     spec: &NetworkSpec,
-) -> Result<TaskWithReasons> {
+) -> Result<ExplainedNetworkTask> {
     check_ownership_allows_change(host_records, name, record, spec)?;
 
     let mut after = record.clone();
@@ -155,7 +155,7 @@ fn plan_existing_network_edit(
         after,
         moved_by_file: list_members_given_new_link_or_route(host_records, &record.spec, spec),
     };
-    Ok(TaskWithReasons { task: NetworkTask::Change(name.clone(), Box::new(edit)), reasons })
+    Ok(ExplainedNetworkTask { task: NetworkTask::Change(name.clone(), Box::new(edit)), reasons })
 }
 
 /// Returns the attachments that a network's change need not update, because the file itself gives

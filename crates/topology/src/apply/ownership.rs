@@ -12,9 +12,7 @@ use netpipe_registry::sharing::SharedObjectOwnership;
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{Topology, TopologyName, join_with_commas};
 use netpipe_tenants::ipam::guard_setters::note_repeated_guards;
-use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
-};
+use netpipe_tenants::object_claims::{self, ObjectUsageReader, ObjectUser, SharedObjectName};
 
 /// Registers this topology as a user of the file's objects that another topology or a command
 /// created, so that their creators no longer remove them. Objects whose change failed are skipped.
@@ -25,7 +23,7 @@ pub(super) fn claim_shared_objects_in_file(
     report: &mut ApplyReport,
 ) {
     for NetworkItem { name, request, .. } in &host_records.topology.networks {
-        let object = NetworkBridgeOrTunnelName::Network(name.clone());
+        let object = SharedObjectName::Network(name.clone());
         if let Some(record) = host_records.find_network(name)
             && !has_failed(report, &object)
             && let Err(error) = note_repeated_guards(host_records.ctx, name, record, &request.spec)
@@ -62,10 +60,10 @@ pub(super) fn claim_shared_objects_in_file(
 /// The objects that a topology has used, but that its file no longer defines.
 #[derive(Debug, Default)]
 pub(super) struct ObjectsDroppedFromFile {
-    pub unused: Vec<NetworkBridgeOrTunnelName>,
+    pub unused: Vec<SharedObjectName>,
     /// The objects that stay because they have other users, each with the report entry that says
     /// so.
-    pub shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
+    pub shared: Vec<(SharedObjectName, ResourceChange)>,
 }
 
 /// Finds the objects that pruning removes or releases. With `--prune=all`, every recorded object
@@ -116,27 +114,24 @@ pub(super) fn find_objects_dropped_from_file(
 /// Returns whether the object is a shared bridge that one of the file's tunnels is a port of. The
 /// topology then stays a user of the bridge, although the file does not define the bridge.
 fn is_shared_bridge_of_file_tunnel(topology: &Topology, recorded: &RecordedObject<'_>) -> bool {
-    let NetworkBridgeOrTunnelName::Bridge(bridge) = &recorded.object else {
+    let SharedObjectName::Bridge(bridge) = &recorded.object else {
         return false;
     };
     !recorded.sharing.is_empty()
         && topology.tunnels.iter().any(|item| item.spec.bridge.as_ref() == Some(bridge))
 }
 
-fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
+fn list_objects_in_file(topology: &Topology) -> Vec<SharedObjectName> {
     let networks =
-        topology.networks.iter().map(|item| NetworkBridgeOrTunnelName::Network(item.name.clone()));
-    let bridges =
-        topology.bridges.iter().map(|item| NetworkBridgeOrTunnelName::Bridge(item.name.clone()));
-    let tunnels = topology
-        .tunnels
-        .iter()
-        .map(|item| NetworkBridgeOrTunnelName::Tunnel(item.spec.name.clone()));
+        topology.networks.iter().map(|item| SharedObjectName::Network(item.name.clone()));
+    let bridges = topology.bridges.iter().map(|item| SharedObjectName::Bridge(item.name.clone()));
+    let tunnels =
+        topology.tunnels.iter().map(|item| SharedObjectName::Tunnel(item.spec.name.clone()));
     networks.chain(bridges).chain(tunnels).collect()
 }
 
 struct RecordedObject<'s> {
-    object: NetworkBridgeOrTunnelName,
+    object: SharedObjectName,
     owner: Option<&'s TopologyName>,
     sharing: &'s SharedObjectOwnership,
 }
@@ -145,43 +140,40 @@ fn list_recorded_objects<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
 ) -> impl Iterator<Item = RecordedObject<'s>> {
     let tunnels = host_records.tunnels.iter().map(|record| RecordedObject {
-        object: NetworkBridgeOrTunnelName::Tunnel(record.name.clone()),
+        object: SharedObjectName::Tunnel(record.name.clone()),
         owner: record.topology.as_ref(),
         sharing: &record.sharing,
     });
     let bridges =
         host_records.bridges.iter().filter(|record| record.records_bridge_itself()).map(|record| {
             RecordedObject {
-                object: NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
+                object: SharedObjectName::Bridge(record.name.clone()),
                 owner: record.topology.as_ref(),
                 sharing: &record.sharing,
             }
         });
     let networks = host_records.networks.iter().map(|(name, record)| RecordedObject {
-        object: NetworkBridgeOrTunnelName::Network(name.clone()),
+        object: SharedObjectName::Network(name.clone()),
         owner: record.topology.as_ref(),
         sharing: &record.sharing,
     });
     tunnels.chain(bridges).chain(networks)
 }
 
-fn report_kind_and_name(object: &NetworkBridgeOrTunnelName) -> (ResourceKind, &str) {
+fn report_kind_and_name(object: &SharedObjectName) -> (ResourceKind, &str) {
     match object {
-        NetworkBridgeOrTunnelName::Network(name) => (ResourceKind::Network, name.as_str()),
-        NetworkBridgeOrTunnelName::Bridge(name) => (ResourceKind::Bridge, name.as_str()),
-        NetworkBridgeOrTunnelName::Tunnel(name) => (ResourceKind::Tunnel, name.as_str()),
+        SharedObjectName::Network(name) => (ResourceKind::Network, name.as_str()),
+        SharedObjectName::Bridge(name) => (ResourceKind::Bridge, name.as_str()),
+        SharedObjectName::Tunnel(name) => (ResourceKind::Tunnel, name.as_str()),
     }
 }
 
-fn build_report_entry_for_object(
-    object: &NetworkBridgeOrTunnelName,
-    description: String,
-) -> ResourceChange {
+fn build_report_entry_for_object(object: &SharedObjectName, description: String) -> ResourceChange {
     let (kind, name) = report_kind_and_name(object);
     ResourceChange::new(ChangeAction::Change, kind, &name, description)
 }
 
-fn has_failed(report: &ApplyReport, object: &NetworkBridgeOrTunnelName) -> bool {
+fn has_failed(report: &ApplyReport, object: &SharedObjectName) -> bool {
     let (kind, name) = report_kind_and_name(object);
     report.changes.iter().any(|(change, result)| {
         !matches!(result, ChangeResult::Done) && change.kind == kind && change.name == name

@@ -12,12 +12,10 @@ use super::host_object_task::HostObjectTask;
 use super::host_objects::{self, without_new_warnings};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
-    ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
-    ResourceKind, bridges, prune, read_ahead,
+    ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, DryRunChange, PruneMode, ResourceKind,
+    bridges, prune, read_ahead,
 };
-use netpipe_attach::attach::draft::{
-    AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks,
-};
+use netpipe_attach::attach::draft::{AttachmentDraft, HostSnapshot, ResolvedAttachPoint};
 use netpipe_attach::attach::open::open_target_with_known_peer_ends;
 use netpipe_attach::attach::{self, DryRunHost};
 use netpipe_attach::shape;
@@ -28,7 +26,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::address;
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_lookup::ResolvedTarget;
-use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_plan::Step;
 use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
@@ -141,7 +139,7 @@ fn dry_run_target_changes(
     host_records: &HostRecordsSnapshot<'_>,
     new_bridges: &HashMap<IfName, Link>,
     plan: TargetChangePlan,
-) -> Vec<ChangeWithCommands> {
+) -> Vec<DryRunChange> {
     let resolved_target = match plan.resolved_target {
         Ok(resolved_target) => resolved_target,
         Err(error) => return list_changes_of_unresolved_target(plan.tasks, error),
@@ -169,8 +167,8 @@ fn dry_run_target_changes(
 fn list_changes_of_unresolved_target(
     tasks: Vec<AttachmentTask>,
     error: Error,
-) -> Vec<ChangeWithCommands> {
-    let mut changes: Vec<ChangeWithCommands> =
+) -> Vec<DryRunChange> {
+    let mut changes: Vec<DryRunChange> =
         tasks.into_iter().map(|task| (task.change, Ok(Vec::new()))).collect();
     if let Some((_, commands)) = changes.first_mut() {
         *commands = Err(error);
@@ -185,7 +183,7 @@ struct SimulatedTarget<'a> {
     records: Vec<AttachmentRecord>,
     /// The networks as they will be after the apply, and the host's links as far as they have been
     /// looked up.
-    host_snapshot: HostLinksAndNetworks,
+    host_snapshot: HostSnapshot,
 }
 
 impl<'a> SimulatedTarget<'a> {
@@ -212,7 +210,7 @@ impl<'a> SimulatedTarget<'a> {
         Ok(Self {
             open_target,
             records,
-            host_snapshot: HostLinksAndNetworks::from_networks(host_records.networks_after_apply()),
+            host_snapshot: HostSnapshot::from_networks(host_records.networks_after_apply()),
         })
     }
 
@@ -237,7 +235,7 @@ impl<'a> SimulatedTarget<'a> {
             }
             AttachmentAction::Attach(mode) => {
                 let mut host_snapshot =
-                    HostLinksAndNetworks::from_networks(host_records.networks_after_apply());
+                    HostSnapshot::from_networks(host_records.networks_after_apply());
                 if let Some(attach_point) =
                     predict_planned_bridge_or_router(ctx, new_bridges, &host_snapshot, &request)?
                 {
@@ -330,14 +328,14 @@ impl<'a> SimulatedTarget<'a> {
 fn predict_planned_bridge_or_router(
     ctx: &Context,
     new_bridges: &HashMap<IfName, Link>,
-    host_snapshot: &HostLinksAndNetworks,
+    host_snapshot: &HostSnapshot,
     request: &AttachRequest,
-) -> Result<Option<AttachPointAndMissingRules>> {
+) -> Result<Option<ResolvedAttachPoint>> {
     let attach_point = match request.link.kind {
         // A bridge that the file creates is presented as if it existed already.
         None | Some(LinkKind::Bridge) => {
             let link = new_bridges.get(&request.link.name).cloned();
-            link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
+            link.map(|link| AttachPoint::Bridge(RequestedBridge::Existing(link)))
         }
         // A routed link ends in a tenant's router, which is derived from the network's settings.
         Some(LinkKind::Routed) => {
@@ -356,7 +354,7 @@ fn predict_planned_bridge_or_router(
         }
         Some(_) => None,
     };
-    Ok(attach_point.map(AttachPointAndMissingRules::without_firewall_rules))
+    Ok(attach_point.map(ResolvedAttachPoint::without_firewall_rules))
 }
 
 /// Returns the additional objects that `--prune` would remove. The list is empty if the apply
@@ -387,8 +385,8 @@ pub(super) fn list_prunable_objects(
 
 /// Describes the part of a change under `--prune` that is missing from `changes_without_prune`.
 fn describe_prune_only_changes(
-    (change, commands): &ChangeWithCommands,
-    changes_without_prune: &[ChangeWithCommands],
+    (change, commands): &DryRunChange,
+    changes_without_prune: &[DryRunChange],
 ) -> Vec<String> {
     // A section's name is the plural of its objects' kind.
     let kind_name = change.kind.section_name().trim_end_matches('s');

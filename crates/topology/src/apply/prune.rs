@@ -15,8 +15,7 @@ use super::attachment_plan::{group_by_target, match_requests_to_records};
 use super::link_lookup::file_item_to_attach_request;
 use super::snapshot::HostRecordsSnapshot;
 use super::{
-    ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind,
-    ownership,
+    ApplyReport, ChangeAction, DryRunChange, PruneMode, ResourceChange, ResourceKind, ownership,
 };
 use netpipe_attach::attach::compare::keeps_link;
 use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
@@ -30,8 +29,7 @@ use netpipe_host::{setup, tunnel_firewall, vlan};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnelName, ObjectUsage, ObjectUsageReader, ObjectUser,
-    RecordedObjectUsers,
+    self, ObjectUsage, ObjectUsageReader, ObjectUser, RecordedObjectUsers, SharedObjectName,
 };
 use netpipe_tenants::{bulk_deletion, compose_provider};
 
@@ -61,7 +59,7 @@ pub(super) struct PruneSet {
     /// The other managed networks and VLANs among `networks`, which are removed after the apply.
     late_networks: Vec<NetworkName>,
     /// The objects that stay because they have other users.
-    shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
+    shared: Vec<(SharedObjectName, ResourceChange)>,
     /// The topology that is taken off the recorded users of the pruned objects. `None` with
     /// `--prune=all`, which removes the objects even if they have other users.
     user: Option<TopologyName>,
@@ -92,9 +90,9 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
 
     for object in dropped.unused {
         match object {
-            NetworkBridgeOrTunnelName::Tunnel(name) => to_prune.tunnels.push(name),
-            NetworkBridgeOrTunnelName::Bridge(name) => to_prune.bridges.push(name),
-            NetworkBridgeOrTunnelName::Network(name) => to_prune.networks.push(name),
+            SharedObjectName::Tunnel(name) => to_prune.tunnels.push(name),
+            SharedObjectName::Bridge(name) => to_prune.bridges.push(name),
+            SharedObjectName::Network(name) => to_prune.networks.push(name),
         }
     }
     if prunes_all {
@@ -306,8 +304,8 @@ fn build_removal_report_entry(kind: ResourceKind, name: &dyn ToString) -> Resour
     ResourceChange::new(ChangeAction::Remove, kind, name, String::new())
 }
 
-fn build_object_removal_report_entry(object: &NetworkBridgeOrTunnelName) -> ResourceChange {
-    use NetworkBridgeOrTunnelName::{Bridge, Network, Tunnel};
+fn build_object_removal_report_entry(object: &SharedObjectName) -> ResourceChange {
+    use SharedObjectName::{Bridge, Network, Tunnel};
     match object {
         Network(name) => build_removal_report_entry(ResourceKind::Network, name),
         Bridge(name) => build_removal_report_entry(ResourceKind::Bridge, name),
@@ -362,7 +360,7 @@ impl PruneSet {
         if !self.tunnels.is_empty() {
             let _deferral_lock = ctx.try_lock_deferred_updates();
             let tunnels = self.tunnels.iter().cloned();
-            let objects = tunnels.map(NetworkBridgeOrTunnelName::Tunnel);
+            let objects = tunnels.map(SharedObjectName::Tunnel);
             let bulk_ctx = context_for_bulk_change(ctx, &self.tunnels);
             self.remove_objects(&bulk_ctx, objects, report);
             tunnel_firewall::sync_table_or_warn(ctx);
@@ -383,7 +381,7 @@ impl PruneSet {
             remove_vlans_of_one_bridge(ctx, ports, report);
         }
 
-        let bridges = self.bridges.iter().cloned().map(NetworkBridgeOrTunnelName::Bridge);
+        let bridges = self.bridges.iter().cloned().map(SharedObjectName::Bridge);
         self.remove_objects(&context_for_bulk_change(ctx, &self.bridges), bridges, report);
 
         self.remove_networks(ctx, self.other_networks(), report);
@@ -412,7 +410,7 @@ impl PruneSet {
         names: impl Iterator<Item = &'n NetworkName>,
         report: &mut ApplyReport,
     ) {
-        let networks = Vec::from_iter(names.cloned().map(NetworkBridgeOrTunnelName::Network));
+        let networks = Vec::from_iter(names.cloned().map(SharedObjectName::Network));
         if !networks.is_empty() {
             let _deferral_lock = ctx.try_lock_deferred_updates();
             self.remove_objects(&context_for_bulk_change(ctx, &[]), networks, report);
@@ -423,13 +421,13 @@ impl PruneSet {
     fn remove_objects(
         &self,
         bulk_ctx: &Context,
-        objects: impl IntoIterator<Item = NetworkBridgeOrTunnelName>,
+        objects: impl IntoIterator<Item = SharedObjectName>,
         report: &mut ApplyReport,
     ) {
         // With `--prune=all`, a network needs the checks of `network del`.
         let is_unused = |object: &_, usage: &_| match &self.user {
             Some(topology) => is_last_user(topology, usage),
-            None => !matches!(object, NetworkBridgeOrTunnelName::Network(_)),
+            None => !matches!(object, SharedObjectName::Network(_)),
         };
         let objects = Vec::from_iter(objects);
         for batch in objects.chunks(MAX_OBJECTS_PER_BATCH) {
@@ -454,7 +452,7 @@ impl PruneSet {
     /// Deletes an object that was found to be unused, unless a signal is pending.
     ///
     /// Unlike `release_and_delete_if_unused`, fails if the object has gained another user since.
-    fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
+    fn delete_host_object(&self, ctx: &Context, object: &SharedObjectName) -> Result<()> {
         ctx.run_unless_interrupted(|| {
             if self.release_and_delete_if_unused(ctx, object)? {
                 return Ok(());
@@ -471,7 +469,7 @@ impl PruneSet {
     fn release_and_delete_if_unused(
         &self,
         ctx: &Context,
-        object: &NetworkBridgeOrTunnelName,
+        object: &SharedObjectName,
     ) -> Result<bool> {
         let Some(topology) = &self.user else {
             prepare_deletion(ctx, object)?;
@@ -499,10 +497,7 @@ impl PruneSet {
     }
 
     /// Returns the removals as commands, in two lists: before and after new objects are created.
-    pub fn dry_run_commands(
-        &self,
-        ctx: &Context,
-    ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
+    pub fn dry_run_commands(&self, ctx: &Context) -> (Vec<DryRunChange>, Vec<DryRunChange>) {
         (self.dry_run_early_removals(ctx), self.dry_run_late_removals(ctx))
     }
 
@@ -518,7 +513,7 @@ impl PruneSet {
     }
 
     /// Lists the changes that `remove_before_apply` would make, in the same order.
-    fn dry_run_early_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
+    fn dry_run_early_removals(&self, ctx: &Context) -> Vec<DryRunChange> {
         let mut removals = Vec::new();
         for planned in &self.attachments {
             // The first record's entry carries the commands of the whole detach.
@@ -538,7 +533,7 @@ impl PruneSet {
     }
 
     /// Lists the changes that `remove_after_apply` would make, in the same order.
-    fn dry_run_late_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
+    fn dry_run_late_removals(&self, ctx: &Context) -> Vec<DryRunChange> {
         let mut removals = Vec::from_iter(self.late_networks.iter().map(dry_run_network_removal));
         for (bridge, port) in &self.vlans {
             let change = build_removal_report_entry(ResourceKind::Vlan, port);
@@ -582,7 +577,7 @@ pub(super) fn context_for_bulk_change(ctx: &Context, links: &[IfName]) -> Contex
     bulk_ctx
 }
 
-fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {
+fn dry_run_network_removal(name: &NetworkName) -> DryRunChange {
     let change = build_removal_report_entry(ResourceKind::Network, name);
     (change, Ok(vec![command!("netpipe network del", name).to_string()]))
 }
@@ -642,17 +637,17 @@ fn remove_recorded_port_vlans(
 
 /// Prepares an object's deletion. For a network, fails if it has stray links, which exist in the
 /// kernel without a record. For a bridge, removes its recorded NIC ports.
-fn prepare_deletion(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
+fn prepare_deletion(ctx: &Context, object: &SharedObjectName) -> Result<()> {
     match object {
-        NetworkBridgeOrTunnelName::Network(name) => {
+        SharedObjectName::Network(name) => {
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;
         }
-        NetworkBridgeOrTunnelName::Bridge(name) => {
+        SharedObjectName::Bridge(name) => {
             for record in port::list_nic_port_records_of_bridge(ctx, name)? {
                 port::delete(ctx, name, &record.nic)?;
             }
         }
-        NetworkBridgeOrTunnelName::Tunnel(_) => {}
+        SharedObjectName::Tunnel(_) => {}
     }
     Ok(())
 }

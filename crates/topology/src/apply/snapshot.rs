@@ -15,7 +15,7 @@ use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, NetworkName, Target, Topology, TopologyName};
 
@@ -28,7 +28,7 @@ pub(super) struct HostRecordsSnapshot<'a> {
     /// The peer ends of veth pairs by target, each with the attachment that owns the pair.
     pub veth_peers: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
-    pub tenant_numbers: UsedOrRetiredTenantNumbers,
+    pub tenant_numbers: TakenTenantNumbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     pub pruned_networks: Vec<NetworkName>,
@@ -109,7 +109,7 @@ impl<'a> HostRecordsSnapshot<'a> {
             // Only a fabric records which tenant numbers are taken.
             tenant_numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
-                None => UsedOrRetiredTenantNumbers::default(),
+                None => TakenTenantNumbers::default(),
             },
             // Open vSwitch may hang, so query it only if its tunnels matter.
             tunnels: if topology.tunnels.is_empty() && !options.prune.removes_objects() {

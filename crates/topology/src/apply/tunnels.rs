@@ -17,7 +17,7 @@ use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::{NsenterPrefix, Result, command};
 use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::amend::{self, PeerAndVlanChange};
+use netpipe_host::tunnel::amend::{self, TunnelAmendment};
 use netpipe_host::tunnel::exact;
 use netpipe_host::vlan;
 use netpipe_reconcile::ObjectKind;
@@ -297,7 +297,7 @@ fn dry_run_extension(
 ) -> Result<Vec<String>> {
     let extended = amend::with_requested_peers_and_vlans(record, spec);
     let mut steps = tunnels::hosts::plan_following(ctx, record)?.unwrap_or_default();
-    steps.extend(PeerAndVlanChange::new(ctx, record, extended)?.plan_steps(ctx)?);
+    steps.extend(TunnelAmendment::new(ctx, record, extended)?.plan_steps(ctx)?);
     Ok(messages::steps_to_shell_commands(&steps, NsenterPrefix::NONE))
 }
 

@@ -12,8 +12,8 @@ use netpipe_registry::record::{AttachmentRecord, is_auto_bridge_mark};
 use netpipe_spec::topology::{MappingBuilder, add_link_config_to_yaml};
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, HOST_KEYWORD, HOST_NETNS_PATH, LinkKind, LinkMode, LinkSpec,
-    LiteralOrHashedMac, Mac, Mtu, NetworkName, NetworkSpec, NicSubinterfaceMode, Target,
-    TrafficShape, has_ovs_prefix,
+    Mac, MacArg, Mtu, NetworkName, NetworkSpec, NicSubinterfaceMode, Target, TrafficShape,
+    has_ovs_prefix,
 };
 use netpipe_tenants::ipam::network;
 
@@ -149,10 +149,10 @@ fn clear_default_link_options(
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|mode| Some(*mode) == default_mode);
 
-    config.mac.take_if(|LiteralOrHashedMac(mac)| is_default_mac(record, *mac));
+    config.mac.take_if(|MacArg(mac)| is_default_mac(record, *mac));
     if let Some(peer) = &record.peer {
         let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
-        config.peer_mac.take_if(|LiteralOrHashedMac(mac)| *mac == derived);
+        config.peer_mac.take_if(|MacArg(mac)| *mac == derived);
     }
 
     let default_mtu = default_attachment_mtu(record, mtus);

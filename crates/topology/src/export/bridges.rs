@@ -14,8 +14,8 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::PERMANENT_BRIDGE_OWNER_MARK;
 use netpipe_spec::topology::{MappingBuilder, YamlOutputNode};
 use netpipe_spec::{
-    BridgeOptions, IfName, LiteralOrHashedMac, Mtu, OvsDatapath, VlanEdits, VlanProtocol,
-    escape_and_truncate, has_ovs_prefix,
+    BridgeOptions, IfName, MacArg, Mtu, OvsDatapath, VlanEdits, VlanProtocol, escape_and_truncate,
+    has_ovs_prefix,
 };
 
 /// Returns whether a Linux bridge needs an entry in the exported file.
@@ -68,7 +68,7 @@ pub(super) fn linux_bridge_to_yaml(
         datapath: None,
         addresses: own_addresses.map(Into::into).collect(),
         mtu: (link.mtu != DEFAULT_MTU).then_some(Mtu(link.mtu)),
-        mac: mac.map(LiteralOrHashedMac),
+        mac: mac.map(MacArg),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,
         vlan_protocol: protocol.filter(|protocol| *protocol != VlanProtocol::default()),
@@ -177,7 +177,7 @@ pub(super) fn ovs_bridge_to_yaml(
         datapath: state.bridge.has_userspace_datapath().then_some(OvsDatapath::Netdev),
         addresses: state.addresses.iter().map(|address| address.ip.into()).collect(),
         mtu: config.and_then(|config| config.mtu).map(Mtu),
-        mac: mac.filter(|mac| *mac != default_mac(ctx, name)).map(LiteralOrHashedMac),
+        mac: mac.filter(|mac| *mac != default_mac(ctx, name)).map(MacArg),
         stp: state.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: None,

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::MappingBuilder;
 use netpipe_spec::{
-    Mtu, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl,
+    Mtu, TunnelEncapOptions, TunnelKey, TunnelKind, TunnelLinkOptions, TunnelTos, TunnelTtl,
     UdpPort, Vni,
 };
 
@@ -44,7 +44,7 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     });
     out.sort_keys("kind local remote group key vni ttl tos port");
 
-    out.add_options(&TunnelBridgeAndIpOptions {
+    out.add_options(&TunnelLinkOptions {
         no_learning: encap.kind == TunnelKind::Vxlan && !encap.learning,
         bridge: record.bridge.clone(),
         vlan: record.vlan,

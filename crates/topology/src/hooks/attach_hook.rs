@@ -6,7 +6,7 @@
 
 use clap::{Args as _, FromArgMatches as _};
 
-use super::conflicts::AttachRequestWithNetwork;
+use super::conflicts::HookAttachRequest;
 use super::project::{LockedProjectHooks, group_container_names_by_service};
 use super::runs::does_run_supersede;
 use crate::apply::repairs;
@@ -69,17 +69,17 @@ impl LockedProjectHooks {
     ) -> Result<AttachOutcome> {
         let ctx = &self.ctx.clone();
         let request = self.build_request(hook, &resolved_target.target)?;
-        let request_with_network =
-            AttachRequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
+        let hook_attach_request =
+            HookAttachRequest::new(request, &ctx.registry()?.readable_networks()?);
         let records = restore_links_of_recreated_container(ctx, resolved_target)?;
 
-        let link = self.choose_link(position, &request_with_network, &records);
+        let link = self.choose_link(position, &hook_attach_request, &records);
         let reused_record = match link {
             HookLink::New => None,
             HookLink::Shared(record) | HookLink::Replaced(record) => Some(record),
         };
         // Clear other outdated links out of the way first, sparing the one that the hook reuses.
-        self.remove_outdated_conflicts(position, &request_with_network, reused_record)?;
+        self.remove_outdated_conflicts(position, &hook_attach_request, reused_record)?;
         if !matches!(link, HookLink::Shared(_)) {
             for record in records.iter().filter(|record| Some(*record) != reused_record) {
                 if self.is_link_of_expired_hook(record) {
@@ -88,10 +88,10 @@ impl LockedProjectHooks {
             }
         }
 
-        let request = &request_with_network.request;
+        let request = &hook_attach_request.request;
         let mut outcome = match link {
             HookLink::Replaced(record) => {
-                self.overwrite_link(position, hook, &request_with_network, record)?
+                self.overwrite_link(position, hook, &hook_attach_request, record)?
             }
             _ if hook.exact => attach::change_attachment(ctx, request, ChangeMode::Exact, None)?,
             _ => attach::attach_target(ctx, request, None)?,
@@ -108,11 +108,10 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
         hook: &AttachHook,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         record: &AttachmentRecord,
     ) -> Result<AttachOutcome> {
-        let extending_hooks =
-            self.list_hooks_extending_link(position, request_with_network, record);
+        let extending_hooks = self.list_hooks_extending_link(position, hook_attach_request, record);
         let hooks_of_link = self.record.hooks.iter().filter(|other| other.has_link(&record.owner));
         let replaced = hooks_of_link
             .filter_map(RecordedHook::as_attach)
@@ -125,9 +124,9 @@ impl LockedProjectHooks {
         // A link of the project without a recorded hook comes from a hook that was killed.
         let has_only_hook_settings = replaced.is_empty() && self.owns_attachment(record);
         let mut request = if hook.exact || has_only_hook_settings {
-            request_with_network.request.clone()
+            hook_attach_request.request.clone()
         } else {
-            self.keep_settings_of_others(request_with_network, record, &replaced)?
+            self.keep_settings_of_others(hook_attach_request, record, &replaced)?
         };
         request.ifname = Some(record.owner.ifname.clone());
         for extending_hook in &extending_hooks {
@@ -172,10 +171,10 @@ impl LockedProjectHooks {
     fn list_hooks_extending_link(
         &self,
         position: usize,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         record: &AttachmentRecord,
     ) -> Vec<AttachHook> {
-        if !request_with_network.shares_segment(record) {
+        if !hook_attach_request.shares_segment(record) {
             return Vec::new();
         }
 
@@ -214,26 +213,26 @@ impl LockedProjectHooks {
         };
 
         let registry = self.ctx.registry()?;
-        let request_with_network = AttachRequestWithNetwork::new(
+        let hook_attach_request = HookAttachRequest::new(
             self.build_request(attach, target)?,
             &registry.readable_networks()?,
         );
         let records = registry.attachments_of_target(target)?;
 
         // Only a link that the hook would overwrite on a running container is a candidate.
-        let link = self.choose_link(position, &request_with_network, &records);
+        let link = self.choose_link(position, &hook_attach_request, &records);
         let HookLink::Replaced(record) = link else {
             return Ok(());
         };
 
-        let request = &request_with_network.request;
+        let request = &hook_attach_request.request;
         let is_equally_protected = request.access_lists() == record.own_access_lists()
             && (record.has_port_security() || !request.port_security);
         // Assign the link to the hook if the hook lets netpipe choose the address, and keeps the
         // segment and the protection. With `stale` set, the hook is still applied to the link
         // later.
         let keeps_address =
-            request_with_network.shares_segment(record) && request.wants_auto_address();
+            hook_attach_request.shares_segment(record) && request.wants_auto_address();
         if (keeps_address && is_equally_protected) || self.find_guard_of_others(record).is_some() {
             self.record.hooks[position].links.push(HookedInterface {
                 target: target.clone(),
@@ -276,10 +275,10 @@ impl LockedProjectHooks {
     fn choose_link<'r>(
         &self,
         position: usize,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         records: &'r [AttachmentRecord],
     ) -> HookLink<'r> {
-        let request = &request_with_network.request;
+        let request = &hook_attach_request.request;
         let fitting_record = find_matching_attachment(request, records)
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
@@ -294,7 +293,7 @@ impl LockedProjectHooks {
         {
             return HookLink::Shared(record);
         }
-        match self.find_link_to_overwrite(position, request_with_network, records, fitting_record) {
+        match self.find_link_to_overwrite(position, hook_attach_request, records, fitting_record) {
             Some(record) => HookLink::Replaced(record),
             None => HookLink::New,
         }
@@ -350,11 +349,11 @@ impl LockedProjectHooks {
     fn find_link_to_overwrite<'r>(
         &self,
         position: usize,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         records: &'r [AttachmentRecord],
         fitting_record: Option<&'r AttachmentRecord>,
     ) -> Option<&'r AttachmentRecord> {
-        let request = &request_with_network.request;
+        let request = &hook_attach_request.request;
         // A hook without `-i` does not take over a link to which the user gave a name of their own.
         let fits_name = |record: &&AttachmentRecord| match &request.ifname {
             Some(name) => *name == record.owner.ifname,
@@ -362,7 +361,7 @@ impl LockedProjectHooks {
         };
         // A link that blocks the request may be taken over if it is outdated, or has no owner.
         let blocking = records.iter().filter(|record| {
-            request_with_network.is_blocked_by(record)
+            hook_attach_request.is_blocked_by(record)
                 && (self.is_attachment_outdated(position, record)
                     || self.may_adopt_attachment(record))
         });
@@ -370,12 +369,12 @@ impl LockedProjectHooks {
         // later, and might not get the same address again.
         let outdated_on_segment = records.iter().filter(|record| {
             !record.auto
-                && request_with_network.shares_segment(record)
+                && hook_attach_request.shares_segment(record)
                 && self.is_attachment_outdated(position, record)
         });
 
         let blocking_on_segment =
-            blocking.clone().filter(|record| request_with_network.shares_segment(record));
+            blocking.clone().filter(|record| hook_attach_request.shares_segment(record));
 
         fitting_record
             .into_iter()
@@ -391,7 +390,7 @@ impl LockedProjectHooks {
     fn remove_outdated_conflicts(
         &mut self,
         position: usize,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         reused: Option<&AttachmentRecord>,
     ) -> Result<()> {
         for record in self.list_attachments()? {
@@ -403,8 +402,8 @@ impl LockedProjectHooks {
 
             // If an outdated link merely publishes a port that the request needs, the link stays
             // and loses that port.
-            let kept_ports = request_with_network.list_nonconflicting_ports(&record);
-            if request_with_network.is_blocked_by(&record) {
+            let kept_ports = hook_attach_request.list_nonconflicting_ports(&record);
+            if hook_attach_request.is_blocked_by(&record) {
                 self.detach_conflicting_link(position, &record)?;
             } else if kept_ports != record.publish {
                 publish::replace_published_ports(&self.ctx, &record, kept_ports)?;

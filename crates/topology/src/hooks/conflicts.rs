@@ -16,7 +16,7 @@ use netpipe_spec::{
 use netpipe_tenants::ipam::network;
 
 /// An attach request, with the network that its addresses will be registered in.
-pub(super) struct AttachRequestWithNetwork {
+pub(super) struct HookAttachRequest {
     pub request: AttachRequest,
     network: Option<NetworkName>,
     /// The network's subnets from which `auto` will choose. Empty without `auto`, or if the request
@@ -24,7 +24,7 @@ pub(super) struct AttachRequestWithNetwork {
     pools: Vec<IpNetwork>,
 }
 
-impl AttachRequestWithNetwork {
+impl HookAttachRequest {
     pub fn new(request: AttachRequest, networks: &NamedNetworkSpecs) -> Self {
         let network_of_link = || {
             network::choose_network_name_by_link_and_vlan(networks, &request, &request.link.name)
@@ -181,16 +181,16 @@ mod tests {
     use serde_json::json;
 
     use super::{
-        AttachRequest, AttachRequestWithNetwork, AttachmentRecord, LinkArg,
+        AttachRequest, AttachmentRecord, HookAttachRequest, LinkArg,
         describe_single_container_option,
     };
 
-    fn sample_request(target: &str, line: &str) -> AttachRequestWithNetwork {
+    fn sample_request(target: &str, line: &str) -> HookAttachRequest {
         let args = parse_attach_args(line);
         let LinkArg::Link(link) = args.link else { unreachable!() };
         let mut request = AttachRequest::new(target.parse().unwrap(), link, args.addresses);
         request.config = args.options;
-        AttachRequestWithNetwork::new(request, &[])
+        HookAttachRequest::new(request, &[])
     }
 
     #[test]

@@ -19,7 +19,7 @@ use netpipe_registry::compose_hooks::{HookCommand, HookTarget, HookedInterface, 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
-pub enum AttachOrShapeOutcome {
+pub enum ComposeHookOutcome {
     Attached(Box<attach::AttachOutcome>),
     Shaped(Box<shape::ShapingOutcome>),
 }
@@ -217,7 +217,7 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
         target: &Target,
-    ) -> Result<Option<AttachOrShapeOutcome>> {
+    ) -> Result<Option<ComposeHookOutcome>> {
         // A target outside the project is not watched for restarts, and gets a single attempt.
         let Some(container_id) = self.find_container(target).map(|container| container.id.clone())
         else {
@@ -265,14 +265,14 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
         target: &Target,
-    ) -> Result<Option<AttachOrShapeOutcome>> {
+    ) -> Result<Option<ComposeHookOutcome>> {
         let mut resolved_target = self.ctx.resolve_target(target, None)?;
         let (ifname, effect) = match self.record.hooks[position].request.clone() {
             HookCommand::Attach(hook) => {
                 let outcome = self.attach_target(position, &hook, &resolved_target)?;
                 (
                     outcome.record.owner.ifname.clone(),
-                    AttachOrShapeOutcome::Attached(Box::new(outcome)),
+                    ComposeHookOutcome::Attached(Box::new(outcome)),
                 )
             }
             HookCommand::Shape(hook) => {
@@ -287,7 +287,7 @@ impl LockedProjectHooks {
                     &ifname,
                     hook.shape,
                 )?;
-                (ifname, AttachOrShapeOutcome::Shaped(Box::new(outcome)))
+                (ifname, ComposeHookOutcome::Shaped(Box::new(outcome)))
             }
             HookCommand::Host { .. } => return Ok(None),
         };

@@ -20,7 +20,7 @@ mod sidecar;
 mod sync;
 mod updater;
 
-pub use containers::AttachOrShapeOutcome;
+pub use containers::ComposeHookOutcome;
 pub use leftovers::forget_removed_leftovers;
 pub use object_set::HostObjectRequest;
 pub use objects::{

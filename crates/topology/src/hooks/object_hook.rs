@@ -18,7 +18,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::guard::Guard;
 use netpipe_spec::topology::{BridgeItem, FilePosition};
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser};
+use netpipe_tenants::object_claims::{ObjectUsageReader, ObjectUser, SharedObjectName};
 
 impl LockedProjectHooks {
     /// Adds a hook's objects to `self.record.objects`, the list of what the project must release
@@ -281,7 +281,7 @@ impl LockedProjectHooks {
         };
 
         let users = ObjectUsageReader::new(&self.ctx)
-            .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
+            .read_usage(&SharedObjectName::Network(name.clone()))?
             .users();
         let is_this_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
         Ok(users.contains(&self.as_object_user()) && users.iter().all(is_this_project))

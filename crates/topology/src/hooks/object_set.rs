@@ -8,7 +8,7 @@ use netpipe_host::direct_route;
 use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, Topology, TunnelSpec};
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
+use netpipe_tenants::object_claims::SharedObjectName;
 
 /// A hook's command that adds an object to the host.
 #[derive(Clone)]
@@ -88,13 +88,11 @@ fn list_objects_of_tunnel(spec: &TunnelSpec) -> Vec<HookHostObjectId> {
 /// Converts the ID of a network, bridge or tunnel into the name type that `object_claims` uses to
 /// record an object's users. Returns `None` for other objects, whose records do not list their
 /// users.
-pub(super) fn to_network_bridge_or_tunnel(
-    object: &HookHostObjectId,
-) -> Option<NetworkBridgeOrTunnelName> {
+pub(super) fn to_network_bridge_or_tunnel(object: &HookHostObjectId) -> Option<SharedObjectName> {
     match object {
-        HookHostObjectId::Network(name) => Some(NetworkBridgeOrTunnelName::Network(name.clone())),
-        HookHostObjectId::Bridge(name) => Some(NetworkBridgeOrTunnelName::Bridge(name.clone())),
-        HookHostObjectId::Tunnel(name) => Some(NetworkBridgeOrTunnelName::Tunnel(name.clone())),
+        HookHostObjectId::Network(name) => Some(SharedObjectName::Network(name.clone())),
+        HookHostObjectId::Bridge(name) => Some(SharedObjectName::Bridge(name.clone())),
+        HookHostObjectId::Tunnel(name) => Some(SharedObjectName::Tunnel(name.clone())),
         _ => None,
     }
 }

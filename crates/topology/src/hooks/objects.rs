@@ -27,9 +27,7 @@ use netpipe_registry::compose_hooks::{HookHostObjectId, ProjectHooksRecord, Reco
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits, VlanId, VlanSet};
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
-};
+use netpipe_tenants::object_claims::{self, ObjectUsageReader, ObjectUser, SharedObjectName};
 
 /// Takes the lock that prevents one project from removing a peer or a VLAN while another project
 /// starts using it.
@@ -312,7 +310,7 @@ impl LockedProjectHooks {
 
     /// Takes the project off the users of a network, bridge or tunnel. Returns whether that has
     /// removed the object.
-    fn release_network_bridge_or_tunnel(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
+    fn release_network_bridge_or_tunnel(&self, object: &SharedObjectName) -> Result<bool> {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
         let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
@@ -323,7 +321,7 @@ impl LockedProjectHooks {
         let is_creator = usage.recorded.owner.as_ref() == Some(&self.record.topology);
         // If the release would delete a network, refuse that while the network has stray links,
         // which no record accounts for.
-        if let NetworkBridgeOrTunnelName::Network(name) = object
+        if let SharedObjectName::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
         {
             stray_links::refuse_network_removal_if_strays(&self.ctx, |other, _| other == name)?;
@@ -358,9 +356,8 @@ fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
 /// Their records do not say which peers and VLANs they need, so no peer or VLAN of such a tunnel
 /// may be removed.
 fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
-    let users = ObjectUsageReader::new(ctx)
-        .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?
-        .users();
+    let users =
+        ObjectUsageReader::new(ctx).read_usage(&SharedObjectName::Tunnel(tunnel.clone()))?.users();
     Ok(users.iter().any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
 }
 

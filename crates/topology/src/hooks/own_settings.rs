@@ -4,7 +4,7 @@
 
 use std::mem::take;
 
-use super::conflicts::AttachRequestWithNetwork;
+use super::conflicts::HookAttachRequest;
 use super::project::LockedProjectHooks;
 use netpipe_attach::attach::decision::AttachmentFacts;
 use netpipe_attach::attach::named_options::keep_unnamed_options;
@@ -19,11 +19,11 @@ impl LockedProjectHooks {
     /// the `replaced` hooks have not set.
     pub fn keep_settings_of_others(
         &self,
-        request_with_network: &AttachRequestWithNetwork,
+        hook_attach_request: &HookAttachRequest,
         record: &AttachmentRecord,
         replaced: &[AttachLinkArgs],
     ) -> Result<AttachRequest> {
-        let mut request = request_with_network.request.clone();
+        let mut request = hook_attach_request.request.clone();
         let networks = self.ctx.registry()?.readable_networks()?;
         let facts = AttachmentFacts::read(&self.ctx, &request, record, &networks);
         let mut kept = keep_unnamed_options(&request, record, &facts);
@@ -57,7 +57,7 @@ impl LockedProjectHooks {
 
         // The other settings make no sense on another link.
         let keeps_kind = request.link.kind.is_none_or(|kind| kind == record.kind);
-        if !keeps_kind || !request_with_network.shares_segment(record) {
+        if !keeps_kind || !hook_attach_request.shares_segment(record) {
             return Ok(request);
         }
         keep_unless!(|value, named| value == named; mac host_ifname mode host_shim no_announce no_firewall);

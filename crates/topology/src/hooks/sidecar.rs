@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::attach_hook::detach_if_recorded;
-use super::containers::AttachOrShapeOutcome;
+use super::containers::ComposeHookOutcome;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::HostObjectRequest;
 use super::objects::acquire_hook_objects_file_lock;
@@ -188,7 +188,7 @@ impl OwnComposeSidecarContext {
         ctx: &Context,
         request: HookCommand,
         parse_declared: impl FnOnce() -> Vec<AttachHook>,
-    ) -> Result<Vec<AttachOrShapeOutcome>> {
+    ) -> Result<Vec<ComposeHookOutcome>> {
         let HookInProgress { mut project, before, position, is_repeat } =
             self.lock_project_and_add_hook(ctx, request)?;
         if !is_repeat {
@@ -401,7 +401,7 @@ impl LockedProjectHooks {
 
     /// Applies the hook at `position` to its running containers, saves the record, and returns what
     /// was done to each.
-    fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
+    fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<ComposeHookOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let _shared_probes = self.expect_probes(position, &targets.selected);
         let mut outcomes = Vec::new();

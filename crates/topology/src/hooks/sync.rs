@@ -5,7 +5,7 @@
 use std::slice::from_ref;
 
 use super::attach_hook::detach_if_recorded;
-use super::containers::AttachOrShapeOutcome;
+use super::containers::ComposeHookOutcome;
 use super::object_set::{removal_order_rank, subtract_objects};
 use super::objects::{acquire_hook_objects_file_lock, list_objects_of_hooks};
 use super::project::LockedProjectHooks;
@@ -165,7 +165,7 @@ impl LockedProjectHooks {
         report: &mut SyncReport,
     ) -> Result<()> {
         let outcome = self.apply_hook(position, target)?;
-        if let Some(AttachOrShapeOutcome::Attached(outcome)) = outcome
+        if let Some(ComposeHookOutcome::Attached(outcome)) = outcome
             && outcome.change != AttachChangeKind::Unchanged
         {
             let record = &outcome.record;

@@ -13,7 +13,7 @@ use netpipe_spec::{DeclaredNetworkResources, ProviderBridge, join_with_commas};
 use netpipe_tenants::compose_provider::{addresses, find_service_record, release};
 use netpipe_tenants::ipam::guard_setters::note_repeated_guards;
 use netpipe_tenants::ipam::network_update::validate_network_change;
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName::{self, Bridge, Network, Tunnel};
+use netpipe_tenants::object_claims::SharedObjectName::{self, Bridge, Network, Tunnel};
 use netpipe_tenants::object_claims::{
     ObjectUsageReader, ObjectUser, mark_removable_by_last_user, network_objects_of_compose_service,
 };
@@ -79,7 +79,7 @@ impl ServiceEdit<'_> {
     fn validate_change(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnelName,
+        object: &SharedObjectName,
     ) -> Result<()> {
         let ctx = self.ctx;
         let siblings =
@@ -123,7 +123,7 @@ impl ServiceEdit<'_> {
     pub fn prepare_edited_objects(
         &self,
         record: &ComposeServiceRecord,
-    ) -> Result<Vec<NetworkBridgeOrTunnelName>> {
+    ) -> Result<Vec<SharedObjectName>> {
         let mut edited = Vec::new();
         for (object, is_creator) in self.list_edited_objects(record) {
             if !self.find_blocking_users(record, &object)?.is_empty() {
@@ -152,7 +152,7 @@ impl ServiceEdit<'_> {
     pub fn list_edited_objects(
         &self,
         record: &ComposeServiceRecord,
-    ) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
+    ) -> Vec<(SharedObjectName, bool)> {
         let mut objects = network_objects_of_compose_service(record);
         objects.retain(|(object, _)| {
             !self.drops_object(record, object) && !has_same_options(object, self.from, self.to)
@@ -160,11 +160,7 @@ impl ServiceEdit<'_> {
         objects
     }
 
-    pub fn drops_object(
-        &self,
-        record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnelName,
-    ) -> bool {
+    pub fn drops_object(&self, record: &ComposeServiceRecord, object: &SharedObjectName) -> bool {
         // A bridge cannot switch between Linux and Open vSwitch in place.
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let was_ovs = self.from.bridge.as_ref().map(ProviderBridge::is_ovs);
@@ -187,7 +183,7 @@ impl ServiceEdit<'_> {
     pub fn find_blocking_users(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnelName,
+        object: &SharedObjectName,
     ) -> Result<Vec<ObjectUser>> {
         let usage = ObjectUsageReader::new(self.ctx).read_usage(object)?;
         if !usage.is_removed_with_last_user() {
@@ -218,7 +214,7 @@ impl ServiceEdit<'_> {
     fn sibling_agrees(
         &self,
         sibling: Option<ComposeServiceRecord>,
-        object: &NetworkBridgeOrTunnelName,
+        object: &SharedObjectName,
     ) -> Result<bool> {
         let Some(sibling) = sibling else {
             return Ok(true);
@@ -268,7 +264,7 @@ pub(super) fn read_recorded_options(
 
 /// Returns whether `object` has the same options in `a` and `b`, whatever the order of a link's lists.
 fn has_same_options(
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     a: &DeclaredNetworkResources,
     b: &DeclaredNetworkResources,
 ) -> bool {
@@ -297,7 +293,7 @@ fn build_sorted_bridge(declared: &DeclaredNetworkResources) -> Option<DesiredBri
     Some(config)
 }
 
-fn has_attachments(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
+fn has_attachments(ctx: &Context, object: &SharedObjectName) -> Result<bool> {
     match object {
         Bridge(name) => ctx.is_link_used(name),
         Network(name) => {

@@ -11,7 +11,7 @@ use netpipe_spec::{ComposeName, DeclaredNetworkResources, Topology};
 use netpipe_tenants::compose_provider::claims::{self, ObservedBridge};
 use netpipe_tenants::compose_provider::find_service_or_reject_other_netns;
 use netpipe_tenants::ipam::resolve_request::complete_network_spec;
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
+use netpipe_tenants::object_claims::SharedObjectName;
 
 pub(super) const CHANGE_FOR_ALL_USERS_HINT: &str =
     "change it for all its users: add --exact to its line of `netpipe compose up --dry-run`";
@@ -21,7 +21,7 @@ pub(super) fn apply_object(
     ctx: &Context,
     record: &ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     is_edited: bool,
 ) -> Result<Option<ProviderMessage>> {
     ctx.interrupt.fail_if_interrupted()?;
@@ -64,7 +64,7 @@ pub(super) fn fits_without_change(
     ctx: &Context,
     record: &ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
 ) -> Result<bool> {
     let options = ApplyOptions::default();
     let topology = apply::resolve_single_object(
@@ -79,23 +79,23 @@ fn build_topology(
     ctx: &Context,
     record: &ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
 ) -> Result<Topology> {
     let position = FilePosition::default();
     let mut topology = Topology::default();
     match object {
-        NetworkBridgeOrTunnelName::Bridge(_) => {
+        SharedObjectName::Bridge(_) => {
             if let (Some(bridge), Some(claim)) = (&declared.bridge, &record.bridge) {
                 let item = bridge.options.clone().into_bridge_item(&bridge.link)?;
                 topology.bridges.push(BridgeItem { ovs: claim.ovs, ..item });
             }
         }
-        NetworkBridgeOrTunnelName::Network(_) => {
+        SharedObjectName::Network(_) => {
             if let Some((name, spec)) = declared.network.clone() {
                 topology.networks.push(NetworkItem { position, name, request: spec.into() });
             }
         }
-        NetworkBridgeOrTunnelName::Tunnel(_) => {
+        SharedObjectName::Tunnel(_) => {
             if let Some(named) = &declared.tunnel {
                 let spec = netpipe_host::tunnel::hosts::resolve_named_addresses(ctx, named)?;
                 topology.tunnels.push(TunnelItem { position, spec });
@@ -132,7 +132,7 @@ pub(super) fn keep_bridge_and_tenant(
         && let Some((name, _)) = &declared.network
         && let Some(recorded) = ctx.registry()?.network(name)?
     {
-        let as_creator = (NetworkBridgeOrTunnelName::Network(name.clone()), true);
+        let as_creator = (SharedObjectName::Network(name.clone()), true);
         let is_creator = match find_service_or_reject_other_netns(ctx, project, service)? {
             Some(record) => claims::list_claimed_objects(ctx, &record)?.contains(&as_creator),
             None => false,

@@ -7,10 +7,10 @@ use netpipe_base::{Result, ShellCommand, command};
 use netpipe_context::Context;
 use netpipe_plugins::compose::format_delete_command;
 use netpipe_plugins::compose::options::{ProviderOptions, format_add_commands};
-use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
+use netpipe_registry::compose::{ComposeServiceRecord, NetworkScopedIp};
 use netpipe_spec::{ComposeName, DeclaredNetworkResources, IpReservationSpec, join_with_commas};
 use netpipe_tenants::compose_provider::{addresses, find_service_record, release};
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName::{self, Network};
+use netpipe_tenants::object_claims::SharedObjectName::{self, Network};
 
 #[derive(Debug, Default)]
 pub struct ServicePreview {
@@ -70,7 +70,7 @@ impl ServicePreview {
             let resolved = addresses::resolve_auto_addresses(ctx, record, to)?;
             for (request, resolved) in to.addresses.iter().zip(resolved) {
                 let ip = resolved.ip.filter(|ip| addresses::allows_reservation(spec, *ip));
-                let address = ip.map(|ip| NetworkAndIp::new(name, ip));
+                let address = ip.map(|ip| NetworkScopedIp::new(name, ip));
                 match released.iter().position(|old| Some(old) == address.as_ref()) {
                     Some(position) => drop(released.remove(position)),
                     None => missing.push(request.clone()),
@@ -78,7 +78,7 @@ impl ServicePreview {
             }
         }
 
-        for NetworkAndIp { network, ip } in released {
+        for NetworkScopedIp { network, ip } in released {
             self.commands.push(command!("netpipe ip release", network, ip).to_string());
         }
         Ok(missing)
@@ -89,7 +89,7 @@ impl ServicePreview {
         &mut self,
         edit: &ServiceEdit<'_>,
         record: &ComposeServiceRecord,
-        additions: &mut [(NetworkBridgeOrTunnelName, ShellCommand)],
+        additions: &mut [(SharedObjectName, ShellCommand)],
     ) -> Result<()> {
         let ServiceEdit { ctx, from, to } = *edit;
         for object in release::list_objects_to_remove(ctx, record)? {

@@ -14,7 +14,7 @@ use super::colour::{ERROR_RED, NEUTRAL_GREY, OK_GREEN, WARNING_AMBER};
 use super::{dot, mermaid};
 use netpipe_observe::access::AccessVerdict;
 use netpipe_observe::access::access_graph::{
-    AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
+    AccessGraph, AccessGraphEdge, AccessNode, AccessNodeKind,
 };
 
 const MAX_PORTS_PER_LABEL: usize = 4;
@@ -39,7 +39,7 @@ fn edge_dash_pattern(state: AccessVerdict) -> Option<&'static str> {
     }
 }
 
-fn format_edge_label(edge: &AllowedOrDeniedEdge) -> String {
+fn format_edge_label(edge: &AccessGraphEdge) -> String {
     let ports = match edge.ports.len() {
         0 => "all ports".to_owned(),
         1..=MAX_PORTS_PER_LABEL => edge.ports.join(", "),

@@ -16,7 +16,7 @@ use super::{
 };
 use netpipe_observe::access::AccessVerdict;
 use netpipe_observe::access::access_graph::{
-    AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
+    AccessGraph, AccessGraphEdge, AccessNode, AccessNodeKind,
 };
 
 const MARGIN_PX: i32 = 20;
@@ -138,7 +138,7 @@ fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
 ///
 /// Allowed connections come first, because the layout breaks a cycle by drawing its last edge from
 /// right to left.
-fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
+fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AccessGraphEdge> {
     let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
     edges.sort_by_key(|edge| edge.state);
     edges
@@ -210,7 +210,7 @@ fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayo
     }
 }
 
-fn format_edge_tooltip(graph: &AccessGraph, edge: &AllowedOrDeniedEdge) -> String {
+fn format_edge_tooltip(graph: &AccessGraph, edge: &AccessGraphEdge) -> String {
     let from = &graph.nodes[edge.from].name;
     let to = &graph.nodes[edge.to].name;
     let mut tooltip = format!("{from} to {to}, {}", edge.state.as_str());
@@ -258,7 +258,7 @@ fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[St
     }
 }
 
-fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
+fn draw_arrow(out: &mut String, edge: &AccessGraphEdge, geometry: &ArrowGeometry) {
     let mut points = geometry.points.clone();
     // The points run from left to right. A backwards arrow has its tip at the first point, and its
     // head points left.
@@ -293,7 +293,7 @@ fn format_arrow_path(points: &[(i32, i32)]) -> String {
     path
 }
 
-fn draw_arrow_label(out: &mut String, edge: &AllowedOrDeniedEdge, area: Rect) {
+fn draw_arrow_label(out: &mut String, edge: &AccessGraphEdge, area: Rect) {
     let colour = edge_colour_for_verdict(edge.state);
     let attributes = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
     let radius = layered_layout::LABEL_HEIGHT_PX / 2;

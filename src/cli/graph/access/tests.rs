@@ -6,7 +6,7 @@ use super::super::shapes::Rect;
 use super::{render_dot, render_mermaid, render_svg};
 use netpipe_observe::access::AccessVerdict;
 use netpipe_observe::access::access_graph::{
-    AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
+    AccessGraph, AccessGraphEdge, AccessNode, AccessNodeKind,
 };
 
 /// Returns the index of `name` in `names`, after appending the name if it is new.
@@ -29,7 +29,7 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
         let from = intern_name(&mut names, from);
         let to = intern_name(&mut names, to);
         let verdicts = [AccessVerdict::Allowed, AccessVerdict::Watched, AccessVerdict::Denied];
-        edges.push(AllowedOrDeniedEdge {
+        edges.push(AccessGraphEdge {
             from,
             to,
             state: verdicts.into_iter().find(|verdict| verdict.as_str() == state).unwrap(),

@@ -21,7 +21,7 @@ use netpipe_plan::step::veth_step;
 use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::route::RouteWithIfName;
+use netpipe_sys::route::InterfaceRoute;
 
 /// `records` are all attachments of the target.
 pub(crate) fn plan_repair_steps(
@@ -240,7 +240,7 @@ fn plan_ip_config_steps(
     // Add the connected subnet routes first, because gateways are reached through them.
     let mut steps = Vec::new();
     for route in find_missing_connected_routes(record, netns_state) {
-        steps.push(Step::AddRoute(RouteWithIfName { dev: ifname.clone(), route }));
+        steps.push(Step::AddRoute(InterfaceRoute { dev: ifname.clone(), route }));
     }
     for step in steps_for_new_link {
         if !is_step_needed(&step, record, drift, netns_state) {
@@ -299,7 +299,7 @@ fn is_sysctl_needed(setting: &Sysctl, record: &AttachmentRecord, drift: &[Drift]
 /// Such a route differs from the recorded one, usually in its gateway.
 fn plan_deleting_changed_routes(
     ifname: &IfName,
-    new: &RouteWithIfName,
+    new: &InterfaceRoute,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
     let index = netns_state.link(ifname).map(|link| link.index);
@@ -311,6 +311,6 @@ fn plan_deleting_changed_routes(
                 && old.destination == new.route.destination
                 && old.metric == new.route.metric
         })
-        .map(|old| Step::DelRoute(RouteWithIfName { dev: ifname.clone(), route: old.clone() }))
+        .map(|old| Step::DelRoute(InterfaceRoute { dev: ifname.clone(), route: old.clone() }))
         .collect()
 }

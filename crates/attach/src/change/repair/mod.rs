@@ -402,7 +402,7 @@ fn apply_repair_steps(
     // Save the routes and sysctls that the steps replace before running the steps. After a crash in
     // between, a detach finds those settings still in place and leaves them alone.
     let mut repaired = AttachmentRecord {
-        saved: displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced),
+        saved: displaced_config::merge_saved_netns_settings(&record.saved, displaced),
         ..record.clone()
     };
     if let Some(peer) = &mut repaired.peer {
@@ -444,7 +444,7 @@ fn reacquire_leases(
     }
 
     let mut request_steps =
-        lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.netns_state);
+        lease::dynamic_address_request_steps(&record, &kinds, &open_target.netns_state);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut request_steps);
     dhcp::obtain_and_apply_leases(ctx, open_target, &record, &request_steps, None)
 }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::change::transaction::{self, PendingRecordAndNewIps};
+use crate::change::transaction::{self, AttachmentReservation};
 use crate::inspect::{HostSideState, find_link_ignoring_name, find_missing_bridge_accept_rules};
 use crate::link::{displaced_config, mtu, names, nic, physical_nic, steps, veth};
 use crate::services::health;
@@ -184,7 +184,7 @@ fn commit_new_link(
     lock: FileLock,
     same_netns: bool,
 ) -> Result<AttachmentRecord> {
-    let reservation = PendingRecordAndNewIps {
+    let reservation = AttachmentReservation {
         pending,
         previous: Some(record),
         // Reserve the recorded addresses that the store no longer lists for this attachment. This
@@ -279,7 +279,7 @@ fn add_displaced_config_to_record(
     if same_netns {
         let newly_displaced = std::mem::take(&mut pending.saved);
         pending.saved =
-            displaced_config::merge_saved_routes_and_sysctls(&record.saved, newly_displaced);
+            displaced_config::merge_saved_netns_settings(&record.saved, newly_displaced);
     }
 
     if let (Some(peer), Some(previous_peer)) = (&mut pending.peer, &record.peer) {

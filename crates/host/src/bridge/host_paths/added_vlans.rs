@@ -15,7 +15,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::{Step, VlanStep};
 use netpipe_spec::{IfName, VlanSet};
-use netpipe_sys::bridge_vlan::BridgePortWithVlans;
+use netpipe_sys::bridge_vlan::PortVlanMembership;
 use netpipe_sys::link::Link;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,10 +67,7 @@ impl AddedVlans {
     }
 
     /// Takes the added VLANs out of `memberships`, and returns the steps that do the same in the kernel.
-    pub(crate) fn plan_removal(
-        &self,
-        memberships: &mut [BridgePortWithVlans],
-    ) -> Result<Vec<Step>> {
+    pub(crate) fn plan_removal(&self, memberships: &mut [PortVlanMembership]) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for member in memberships {
             let before = member.vlans.clone();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::interfaces::{FramePath, HostInterface, InterfaceRole};
-use super::simulate::{HostAddressOrRoute, HostNetwork};
+use super::simulate::{HostIpConfigEntry, HostNetwork};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, VlanStep};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
@@ -17,7 +17,7 @@ const LIVE_NIC_RANK: u8 = 0;
 /// An address or route that would stop working.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostCutOff {
-    pub address: HostAddressOrRoute,
+    pub address: HostIpConfigEntry,
     /// The paths that it relies on now.
     pub paths: Vec<FramePath>,
     /// The step after which none of them is left.
@@ -27,7 +27,7 @@ pub struct HostCutOff {
 /// An address or route with the paths that it relies on.
 struct Dependency<'a> {
     position: usize,
-    address: &'a HostAddressOrRoute,
+    address: &'a HostIpConfigEntry,
     paths: Vec<FramePath>,
     /// False also if the gateway is one of the host's own guests.
     is_vital: bool,
@@ -81,7 +81,7 @@ impl HostNetwork {
     fn find_dependency<'a>(
         &self,
         position: usize,
-        address: &'a HostAddressOrRoute,
+        address: &'a HostIpConfigEntry,
     ) -> Option<Dependency<'a>> {
         if address.is_requested && !address.is_vital {
             return None;

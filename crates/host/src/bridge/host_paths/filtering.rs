@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::gateway_ports::are_gateways_silent;
 use super::interfaces::{HostInterface, InterfaceRole};
-use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
 use super::{guard_or_refuse, host_vlans, read, refusal};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -71,7 +71,7 @@ fn read_with_awaited_addresses(netlink: &mut NetlinkSocket) -> Result<HostNetwor
     for (name, interface) in &network.interfaces.0 {
         let is_vlan = matches!(interface.role, InterfaceRole::Vlan { .. });
         if is_vlan && !interface.is_created_by_netpipe {
-            network.addresses.push(Some(HostAddressOrRoute {
+            network.addresses.push(Some(HostIpConfigEntry {
                 link: name.clone(),
                 ip: IpAddr::from(Ipv4Addr::UNSPECIFIED).into(),
                 kind: HostIpKind::Awaited,

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::interfaces::{FrameHop, FramePath, HostInterfaces, InterfaceRole};
-use super::simulate::HostAddressOrRoute;
+use super::simulate::HostIpConfigEntry;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OvsdbRemote};
 use netpipe_sys::arp_probe::{self, NeighbourQuery, ProbeSourceInterface};
@@ -15,7 +15,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow};
 use netpipe_sys::raw_ip_config::RawRoute;
-use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
+use netpipe_sys::segment_probe::{ProbeEgress, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fdb, neigh, process};
 
@@ -30,7 +30,7 @@ pub(super) struct OvsBridges {
 /// bridges and tunnels learn the gateway's MAC.
 pub(super) fn are_gateways_silent(
     link: &Link,
-    address: &HostAddressOrRoute,
+    address: &HostIpConfigEntry,
     interrupt: &Interrupt,
 ) -> bool {
     if address.ip.is_ipv4() {
@@ -56,14 +56,14 @@ pub(super) fn are_gateways_silent(
 }
 
 fn probe_ipv4_gateways(link: &Link, gateways: &[IpAddr], interrupt: &Interrupt) -> Option<bool> {
-    let outlet = ProbeLinkAndVlanTag { link, tag: None, protocol: link.vlan_protocol };
+    let outlet = ProbeEgress { link, tag: None, protocol: link.vlan_protocol };
     probe_for_arp_reply(&build_arp_probes(outlet, gateways), None, interrupt)
 }
 
 fn build_arp_probes<'a>(
-    outlet: ProbeLinkAndVlanTag<'a>,
+    outlet: ProbeEgress<'a>,
     gateways: &[IpAddr],
-) -> Vec<(ProbeLinkAndVlanTag<'a>, Ipv4Addr)> {
+) -> Vec<(ProbeEgress<'a>, Ipv4Addr)> {
     let mut probes = Vec::new();
     for gateway in gateways {
         if let IpAddr::V4(gateway) = gateway {
@@ -181,7 +181,7 @@ impl GatewayPortReader<'_> {
             let hop = path.via.iter().find(is_bond).unwrap_or(&path.exit);
             if let Some(link) = find_link(hop) {
                 let tag = hop.tags.first();
-                let outlet = ProbeLinkAndVlanTag {
+                let outlet = ProbeEgress {
                     link,
                     tag: tag.map(|(id, _)| *id),
                     protocol: tag.map_or_default(|(_, protocol)| *protocol),
@@ -197,7 +197,7 @@ impl GatewayPortReader<'_> {
             return Vec::new();
         }
 
-        let probe_port = |outlet: ProbeLinkAndVlanTag<'_>| {
+        let probe_port = |outlet: ProbeEgress<'_>| {
             let probes = build_arp_probes(outlet, gateways);
             let has_reply = probe_for_arp_reply(&probes, None, &Interrupt::default())?;
             has_reply.then(|| outlet.link.name.clone())

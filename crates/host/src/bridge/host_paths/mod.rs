@@ -28,7 +28,7 @@ use netpipe_context::Context;
 use netpipe_plan::{NetnsSide, Step, TunnelStep, VlanStep};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::IfName;
-use simulate::{HostAddressOrRoute, HostIpKind, HostNetwork, may_cut_host_off};
+use simulate::{HostIpConfigEntry, HostIpKind, HostNetwork, may_cut_host_off};
 pub(crate) use tunnel_routes::{check_tunnel_routes, skip_routes_that_cut_host_off};
 
 /// Returns `steps`, with any further steps that keep the host reachable. Fails with a conflict if they would cut off
@@ -149,7 +149,7 @@ pub(crate) fn check_port_release(
 }
 
 /// Returns false for a static or leased address that did not come from the NIC.
-fn returns_to_nic(address: &HostAddressOrRoute, moved: &MovedNicConfig) -> bool {
+fn returns_to_nic(address: &HostIpConfigEntry, moved: &MovedNicConfig) -> bool {
     address.kind != HostIpKind::Address || moved.addresses.iter().any(|old| old.ip == address.ip)
 }
 
@@ -160,7 +160,7 @@ fn is_new_gateway(gateway: IpAddr, moved: &MovedNicConfig) -> bool {
 }
 
 /// Docker, Podman, libvirt and LXC give their bridges this address, as their guests' gateway.
-fn is_first_of_subnet(address: &HostAddressOrRoute) -> bool {
+fn is_first_of_subnet(address: &HostIpConfigEntry) -> bool {
     address.ip.iter().nth(1) == Some(address.ip.ip())
 }
 

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use super::gateway_ports::{GatewayPortReader, OvsBridges};
 use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
-use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
 use super::tunnel_peers::{find_gateway_peers, read_ovs_remotes};
 use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_base::{Result, ResultExt as _};
@@ -283,7 +283,7 @@ fn read_addresses(
             let is_served = |route: &&RawRoute| is_source_of_route(address, &addresses, route);
             let served_routes = Vec::from_iter(routes.iter().filter(is_served));
             let ip = address.ip;
-            entries.push(Some(HostAddressOrRoute {
+            entries.push(Some(HostIpConfigEntry {
                 link: link.name.clone(),
                 ip,
                 kind: match ip {
@@ -304,7 +304,7 @@ fn read_addresses(
         for route in &routes {
             let is_source = |address| is_source_of_route(address, &addresses, route);
             if !addresses.iter().any(is_source) {
-                entries.push(Some(HostAddressOrRoute {
+                entries.push(Some(HostIpConfigEntry {
                     link: link.name.clone(),
                     ip: route.destination,
                     kind: if route.is_proto_ra() {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
-use netpipe_plan::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
+use netpipe_plan::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step, TunnelStep, VlanStep};
 use netpipe_spec::{IfName, NicSubinterfaceMode, PortVlans, VlanId};
@@ -31,7 +31,7 @@ impl HostIpKind {
 
 /// One of the host's addresses, or a route on a link that has no address for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HostAddressOrRoute {
+pub struct HostIpConfigEntry {
     pub link: String,
     /// The address, or the route's destination.
     pub ip: IpNetwork,
@@ -50,7 +50,7 @@ pub struct HostAddressOrRoute {
 pub struct HostNetwork {
     pub interfaces: HostInterfaces,
     /// A simulated step keeps each entry's position, and leaves `None` for one that it removes.
-    pub addresses: Vec<Option<HostAddressOrRoute>>,
+    pub addresses: Vec<Option<HostIpConfigEntry>>,
     /// The VLANs that links get once they are ports: their bridge's default, with their recorded edits.
     pub joining_vlans: BTreeMap<IfName, PortVlans>,
     /// The NIC whose addresses and routes move to the bridge that it joins.
@@ -108,9 +108,7 @@ fn find_new_ovs_remote(step: &Step) -> Option<(&IfName, IpAddr)> {
 
 fn find_passthru_parent(link: &NewTargetLink) -> Option<&IfName> {
     match &link.spec {
-        DummyOrSubinterfaceSpec::OnNic { parent, mode: NicSubinterfaceMode::Passthru, .. } => {
-            Some(parent)
-        }
+        NewLinkTypeSpec::OnNic { parent, mode: NicSubinterfaceMode::Passthru, .. } => Some(parent),
         _ => None,
     }
 }
@@ -296,7 +294,7 @@ impl HostNetwork {
     }
 
     fn add_address(&mut self, dev: &IfName, ip: IpNetwork) {
-        self.addresses.push(Some(HostAddressOrRoute {
+        self.addresses.push(Some(HostIpConfigEntry {
             link: dev.to_string(),
             ip,
             kind: HostIpKind::Address,
@@ -310,7 +308,7 @@ impl HostNetwork {
     /// Removes an address, unless another one of its subnet takes over its routes.
     fn delete_address(&mut self, dev: &IfName, ip: IpNetwork) {
         let is_on_link =
-            |other: &HostAddressOrRoute| other.link == dev.as_str() && other.kind.is_address();
+            |other: &HostIpConfigEntry| other.link == dev.as_str() && other.kind.is_address();
         let mut addresses = self.addresses.iter().flatten();
         if addresses.any(|other| is_on_link(other) && other.ip != ip && other.ip.contains(ip.ip()))
         {

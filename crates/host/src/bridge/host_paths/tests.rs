@@ -1,5 +1,5 @@
 use super::interfaces::{BridgeForwarding, HostInterface, InterfaceRole};
-use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
 use netpipe_plan::step::nic_subinterface_step::{NewVlanLink, NicSubinterfaceStep};
 use netpipe_plan::{HostIpConfigStep, Step, TunnelStep, VlanStep};
 use netpipe_spec::{IfName, Mac, PortVlans, VlanId, VlanProtocol, VlanSet};
@@ -20,7 +20,7 @@ fn host_with_address_on(link: &str) -> HostNetwork {
     add(&mut host, "br0", bridge).mac = Some(Mac([4; 6]));
     add(&mut host, "br0.20", upper).mac = Some(Mac([4; 6]));
     add_port(&mut host, "eth0", InterfaceRole::Nic).mac = Some(Mac([4; 6]));
-    host.addresses.push(Some(HostAddressOrRoute {
+    host.addresses.push(Some(HostIpConfigEntry {
         link: link.into(),
         ip: "192.0.2.10/24".parse().unwrap(),
         kind: HostIpKind::Address,
@@ -54,7 +54,7 @@ fn add_port<'a>(
     port
 }
 
-fn address(host: &mut HostNetwork) -> &mut HostAddressOrRoute {
+fn address(host: &mut HostNetwork) -> &mut HostIpConfigEntry {
     host.addresses[0].as_mut().unwrap()
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::gateway_ports::are_gateways_silent;
-use super::simulate::{HostAddressOrRoute, HostNetwork, parse_ovs_remote};
+use super::simulate::{HostIpConfigEntry, HostNetwork, parse_ovs_remote};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::Step;
@@ -65,7 +65,7 @@ pub(super) fn read_ovs_remotes(bridges: &[OvsBridgeRow]) -> BTreeMap<String, IpA
 fn select_needed_peers(
     netlink: &mut NetlinkSocket,
     link: &Link,
-    address: &HostAddressOrRoute,
+    address: &HostIpConfigEntry,
     tunnel: &Link,
     dropped: &[IpAddr],
 ) -> KernelResult<Vec<IpAddr>> {

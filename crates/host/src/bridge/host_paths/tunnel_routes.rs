@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 
 use super::interfaces::InterfaceRole;
 use super::read;
-use super::simulate::HostAddressOrRoute;
+use super::simulate::HostIpConfigEntry;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command, escape_and_truncate};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, TunnelStep};
@@ -111,7 +111,7 @@ pub(crate) fn skip_routes_that_cut_host_off(
 
 /// A wider route loses against the LAN's own. A small part without the host and its gateways may be meant to be
 /// elsewhere.
-fn takes_lan(to: IpNetwork, address: &HostAddressOrRoute) -> bool {
+fn takes_lan(to: IpNetwork, address: &HostIpConfigEntry) -> bool {
     let lan = address.ip;
     let is_inside = lan.contains(to.network()) && to.prefix() >= lan.prefix();
     let is_half_or_all = to.prefix() <= lan.prefix() + 1;

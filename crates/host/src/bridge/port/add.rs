@@ -15,7 +15,7 @@ use crate::lifecycle_plan::{self, PlannedRecovery};
 use netpipe_base::{Error, NsenterPrefix, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
-use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps};
+use netpipe_plan::bridge_port::{NicPortSnapshot, add_nic_to_bridge_steps};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
@@ -193,7 +193,7 @@ fn recover_and_reuse_existing(
 fn check_existing_port_matches_request(
     record: &NicPortRecord,
     request: &NicPortAddRequest,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<()> {
     let bridge = &record.bridge;
     let nic = &record.nic;
@@ -219,10 +219,7 @@ fn check_existing_port_matches_request(
 }
 
 /// Returns whether the kernel has the port, and its moved addresses, exactly as recorded.
-pub(super) fn is_installed_as_recorded(
-    record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
-) -> bool {
+pub(super) fn is_installed_as_recorded(record: &NicPortRecord, snapshot: &NicPortSnapshot) -> bool {
     let gateway_check = None;
     // The kernel matches the record if adding the port again would take no steps.
     add_nic_to_bridge_steps(record, snapshot, gateway_check).is_empty()
@@ -231,7 +228,7 @@ pub(super) fn is_installed_as_recorded(
 /// Plans adding the NIC to the bridge, and announcing any moved addresses.
 pub(super) fn plan_enslave_nic(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     gateway_check: Option<GatewayCheck>,
 ) -> Vec<Step> {
     let queries_and_timeout = gateway_check.map(|check| (check.queries, check.timeout_seconds));
@@ -264,7 +261,7 @@ fn probe_gateways_before_move(
     ctx: &Context,
     request: &NicPortAddRequest,
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<Option<GatewayCheck>> {
     let (Some(seconds), Some(moved)) = (request.confirm_seconds, &record.moved) else {
         return Ok(None);

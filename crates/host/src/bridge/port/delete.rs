@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, move_ip_config_back_to_nic_steps};
+use netpipe_plan::bridge_port::{NicPortSnapshot, move_ip_config_back_to_nic_steps};
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
@@ -163,7 +163,7 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
 /// keeps. With `leave_bridge`, the NIC is also taken out of the bridge.
 pub(super) fn plan_nic_restore(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     leave_bridge: bool,
 ) -> Vec<Step> {
     let mut steps = move_ip_config_back_to_nic_steps(record, snapshot, leave_bridge);
@@ -229,7 +229,7 @@ fn plan_listed_ovs_port_removal(
 /// Plans taking a port without its own record out of a Linux bridge. The plan is empty if the link
 /// is in no bridge.
 fn plan_unrecorded_port_removal(
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     bridge: &IfName,
     nic: &IfName,
     listed_ports: &[IfName],

@@ -67,12 +67,12 @@ impl NicPortAddRequest {
 
 /// One port of a bridge, with its record if `bridge port add` added it.
 #[derive(Debug)]
-pub struct PortLinkWithOptionalRecord {
+pub struct ListedBridgePort {
     pub link: Link,
     pub record: Option<NicPortRecord>,
 }
 
-impl PortLinkWithOptionalRecord {
+impl ListedBridgePort {
     /// Returns whether the port has netpipe's owner mark, as the links of attachments and tunnels
     /// do.
     pub fn is_attachment(&self) -> bool {
@@ -127,14 +127,14 @@ pub fn build_unmanage_advice_by_nic_name(
     network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
-pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<ListedBridgePort>> {
     let bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;
     let mut ports = Vec::new();
     for link in bridge.ports {
         let record_index = records.iter().position(|record| record.nic.as_str() == link.name);
         let record = record_index.map(|index| records.swap_remove(index));
-        ports.push(PortLinkWithOptionalRecord { link, record });
+        ports.push(ListedBridgePort { link, record });
     }
     Ok(ports)
 }

@@ -11,7 +11,7 @@ use netpipe_base::{Error, Result};
 use netpipe_lookup::network_manager::{
     self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
-use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, has_lost_ipv4_lease};
+use netpipe_plan::bridge_port::{NicPortSnapshot, has_lost_ipv4_lease};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -24,7 +24,7 @@ pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagementState {
 /// over. Most DHCP clients receive no reply on a bridge port, because the bridge gets the frames.
 pub(super) fn require_manager_done_with_nic(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<()> {
     match find_manager_to_wait_for(snapshot) {
         Some(manager_name) => Err(waiting_for_manager_error(record, manager_name)),
@@ -32,7 +32,7 @@ pub(super) fn require_manager_done_with_nic(
     }
 }
 
-fn find_manager_to_wait_for(snapshot: &BridgeAndNicSnapshot) -> Option<&'static str> {
+fn find_manager_to_wait_for(snapshot: &NicPortSnapshot) -> Option<&'static str> {
     let management = detect_link_manager(snapshot.nic.as_ref());
     let has_addresses = !snapshot.nic_addresses_to_move().is_empty();
 
@@ -63,7 +63,7 @@ pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -
 /// Returns whether the bridge's IPv4 lease has expired because the DHCP client runs on the bridge
 /// port, where it gets no replies. The NIC must then leave the bridge until the client has a new
 /// lease.
-pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
+pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &NicPortSnapshot) -> bool {
     record.lifecycle.is_active()
         && !snapshot.is_bridge_managed
         && has_lost_ipv4_lease(record, snapshot)
@@ -77,7 +77,7 @@ pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNi
 /// the bridge and the record has no addresses to move back to the NIC.
 pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<()> {
     // Removing a port that was added without `--take-address` costs the host no address. The danger
     // is a port that was added with that option, but whose record has no addresses to give back.
@@ -103,7 +103,7 @@ pub(super) fn check_removal_keeps_host_online(
 /// this port.
 pub(super) fn build_manager_reconfig_advice(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Option<NetworkManagerAdvice> {
     let NicPortRecord { bridge, nic, .. } = record;
     let Some(moved) = &record.moved else {
@@ -138,7 +138,7 @@ fn build_expiring_lease_advice(bridge: &IfName, nic: &IfName) -> NetworkManagerA
 /// the NIC is missing or has no MAC.
 fn build_manage_bridge_advice(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     manager: &LinkManagerConfig,
     is_leased: bool,
 ) -> Option<NetworkManagerAdvice> {

@@ -17,7 +17,7 @@ use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
 use netpipe_plan::bridge_port::{
-    BridgeAndNicSnapshot, list_copyable_sysctl_keys, list_sysctls_to_copy, nic_routes_to_move,
+    NicPortSnapshot, list_copyable_sysctl_keys, list_sysctls_to_copy, nic_routes_to_move,
 };
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, MovedNicConfig, NicPortRecord};
@@ -32,7 +32,7 @@ use netpipe_sys::sysctl;
 pub(super) fn read_links_of_record(
     ctx: &Context,
     record: &NicPortRecord,
-) -> Result<BridgeAndNicSnapshot> {
+) -> Result<NicPortSnapshot> {
     let netlink = &mut ctx.open_host_netlink()?;
     read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)
 }
@@ -45,7 +45,7 @@ pub fn read_bridge_and_nic(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
     nic: &IfName,
-) -> Result<BridgeAndNicSnapshot> {
+) -> Result<NicPortSnapshot> {
     let error_message = || format!("cannot look up `{bridge}` and `{nic}`");
     let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(error_message)?;
     let nic_link = link::find(netlink, nic.as_str()).or_fail_with(error_message)?;
@@ -74,7 +74,7 @@ pub fn read_bridge_and_nic(
         .filter(|route| !route.pinned && !route.adopted)
         .map(|route| route.to_raw_route());
 
-    Ok(BridgeAndNicSnapshot {
+    Ok(NicPortSnapshot {
         is_bridge_managed: network_managers::detect_link_manager(bridge_link.as_ref())
             .manager()
             .is_some(),
@@ -94,7 +94,7 @@ pub fn read_bridge_and_nic(
 pub fn build_port_record(
     ctx: &Context,
     request: &NicPortAddRequest,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     is_repair: bool,
 ) -> Result<NicPortRecord> {
     let bridge = require_bridge(ctx, request, snapshot)?;
@@ -140,7 +140,7 @@ pub fn build_port_record(
 fn require_bridge<'a>(
     ctx: &Context,
     request: &NicPortAddRequest,
-    snapshot: &'a BridgeAndNicSnapshot,
+    snapshot: &'a NicPortSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.bridge;
     let bridge = snapshot.bridge.as_ref().ok_or_else(|| {
@@ -164,7 +164,7 @@ fn require_bridge<'a>(
 
 pub(super) fn require_usable_nic<'a>(
     request: &NicPortAddRequest,
-    snapshot: &'a BridgeAndNicSnapshot,
+    snapshot: &'a NicPortSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.nic;
     let nic = snapshot.nic.as_ref().ok_or_else(|| {
@@ -219,11 +219,7 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
 
 /// Fails if the NIC has addresses and is not a port yet: addresses stop working on a bridge port,
 /// whose frames go to the bridge.
-fn reject_nic_with_addresses(
-    snapshot: &BridgeAndNicSnapshot,
-    nic: &Link,
-    was_port: bool,
-) -> Result<()> {
+fn reject_nic_with_addresses(snapshot: &NicPortSnapshot, nic: &Link, was_port: bool) -> Result<()> {
     let addresses: Vec<_> = snapshot
         .nic_addresses_to_move()
         .into_iter()
@@ -244,7 +240,7 @@ fn reject_nic_with_addresses(
 fn check_take_address_request(
     ctx: &Context,
     request: &NicPortAddRequest,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     bridge: &Link,
     nic: &Link,
     is_repair: bool,
@@ -281,7 +277,7 @@ fn check_take_address_request(
 /// Fails if the NIC answers for IPv6 proxy entries and the bridge would not. That takes the link's own `forwarding`
 /// (`ndisc_recv_ns` in net/ipv6/ndisc.c), which is not copied.
 fn check_bridge_answers_for_ipv6_proxies(
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     bridge: &Link,
     nic: &Link,
 ) -> Result<()> {
@@ -306,7 +302,7 @@ fn check_bridge_answers_for_ipv6_proxies(
     )))
 }
 
-fn has_address(snapshot: &BridgeAndNicSnapshot, link: &Link, address: &RawAddress) -> bool {
+fn has_address(snapshot: &NicPortSnapshot, link: &Link, address: &RawAddress) -> bool {
     snapshot.addresses_on_link(Some(link)).iter().any(|link_address| link_address.is_same(address))
 }
 
@@ -315,7 +311,7 @@ fn has_address(snapshot: &BridgeAndNicSnapshot, link: &Link, address: &RawAddres
 fn collect_nic_ip_config_to_move(
     ctx: &Context,
     request: &NicPortAddRequest,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
     bridge: &Link,
     nic: &Link,
 ) -> Result<MovedNicConfig> {
@@ -475,7 +471,7 @@ fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
 /// the gateway's family. A gateway is skipped if the NIC has no address of that family.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Vec<NeighbourQuery> {
     let nic_addresses: Vec<_> = snapshot
         .addresses_on_link(snapshot.nic.as_ref())

@@ -12,7 +12,7 @@ use super::delete::plan_nic_restore;
 use super::{NicPortAddRequest, network_managers, preconditions};
 use crate::bridge::of_network;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
+use crate::lifecycle::{self, HostLifecycleRecord};
 use crate::loop_detection::LoopCheck;
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -20,7 +20,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::Step;
 use netpipe_plan::bridge_port::{
-    BridgeAndNicSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
+    NicPortSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
 };
 use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle};
 use netpipe_registry::port::NicPortRecord;
@@ -28,7 +28,7 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-impl RecordedPortRouteOrTunnel for NicPortRecord {
+impl HostLifecycleRecord for NicPortRecord {
     // Reported once an interrupted removal of the port has been finished.
     const REMOVED_MESSAGE: &'static str = "given back";
 
@@ -163,7 +163,7 @@ fn reenslave_nic_and_move_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<()> {
     let updated_record = port_record_with_new_nic_config(record, snapshot);
     if let Some(updated_record) = &updated_record {
@@ -187,7 +187,7 @@ fn reenslave_nic_and_move_addresses(
 /// NIC is already out and still waits for that lease.
 fn plan_release_for_new_lease(
     record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
+    snapshot: &NicPortSnapshot,
 ) -> Result<Vec<Step>> {
     if !snapshot.is_nic_in_bridge() {
         return Err(network_managers::waiting_for_manager_error(record, "the network manager"));

@@ -90,7 +90,7 @@ fn a_refused_command_changes_nothing() {
     for command in [grant_role_command("alice", "reader"), AuthCommand::Enable] {
         assert_eq!(
             state.apply(1, &root, &command),
-            Ok(IssuedTokenAndAuthRowUpdates::default()),
+            Ok(AuthCommandEffects::default()),
             "{command:?}"
         );
     }

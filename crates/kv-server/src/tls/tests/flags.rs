@@ -26,7 +26,7 @@ fn load_tls_from_flags(
     load_or_create_from_flags(
         kind,
         flags,
-        &TlsVersionsAndCiphers::default(),
+        &TlsHandshakePolicy::default(),
         directory,
         &["127.0.0.1".to_owned()],
     )

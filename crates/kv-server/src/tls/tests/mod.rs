@@ -40,12 +40,12 @@ fn create_certs(directory: &Path, users: &[&str]) {
 }
 
 /// Returns the TLS paths for the certificate `name` in `directory`, trusting that directory's CA.
-fn build_tls_options(directory: &Path, name: &str) -> TlsPathsAndPolicy {
-    TlsPathsAndPolicy {
+fn build_tls_options(directory: &Path, name: &str) -> TlsEndpointConfig {
+    TlsEndpointConfig {
         cert: directory.join(format!("{name}.crt")),
         key: directory.join(format!("{name}.key")),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsPathsAndPolicy::default()
+        ..TlsEndpointConfig::default()
     }
 }
 
@@ -82,10 +82,7 @@ impl TestTlsServer {
 
     /// Connects with the `client` files. Returns the client's identity as the server sees it, or
     /// `None` if either side rejects the other.
-    async fn try_connect_client(
-        &mut self,
-        client: TlsPathsAndPolicy,
-    ) -> Option<RemoteAddrAndTlsInfo> {
+    async fn try_connect_client(&mut self, client: TlsEndpointConfig) -> Option<ConnectionPeer> {
         let connector = PeerConnector::new(Some(ReloadingTls::load(client).unwrap()));
         let mut client_stream = connector.connect("127.0.0.1", self.port).await.ok()?;
         // In TLS 1.3, a client learns of its rejection only on its first read.
@@ -126,28 +123,28 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
             server.try_connect_client(build_tls_options(trusted_pki, "client")).await.unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
 
-        let only_13 = TlsPathsAndPolicy {
-            policy: TlsVersionsAndCiphers::new("TLS1.3", "", &[]).unwrap(),
+        let only_13 = TlsEndpointConfig {
+            policy: TlsHandshakePolicy::new("TLS1.3", "", &[]).unwrap(),
             ..build_tls_options(trusted_pki, "peer")
         };
         assert!(server.try_connect_client(only_13).await.is_some());
 
         // A client that trusts the server, but whose certificate is from another CA.
-        let foreign_client = TlsPathsAndPolicy {
+        let foreign_client = TlsEndpointConfig {
             trusted_ca: Some(trusted_pki.join("ca.crt")),
             ..build_tls_options(foreign_pki, "client")
         };
         assert!(server.try_connect_client(foreign_client).await.is_none());
 
         // A client that does not trust the server's CA.
-        let distrusting_client = TlsPathsAndPolicy {
+        let distrusting_client = TlsEndpointConfig {
             trusted_ca: Some(foreign_pki.join("ca.crt")),
             ..build_tls_options(trusted_pki, "client")
         };
         assert!(server.try_connect_client(distrusting_client.clone()).await.is_none());
 
         // The distrusting client connects if it skips server verification.
-        let unverified_client = TlsPathsAndPolicy { skip_verification: true, ..distrusting_client };
+        let unverified_client = TlsEndpointConfig { skip_verification: true, ..distrusting_client };
         assert!(server.try_connect_client(unverified_client).await.is_some());
     });
 }
@@ -262,7 +259,7 @@ fn a_certificate_may_be_its_own_ca() {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
 
-    let tls_trusting = |name: &str, client_ca: &str| TlsPathsAndPolicy {
+    let tls_trusting = |name: &str, client_ca: &str| TlsEndpointConfig {
         trusted_ca: Some(directory.join(format!("{client_ca}.crt"))),
         ..build_tls_options(directory, name)
     };
@@ -323,7 +320,7 @@ fn revoked_certificates_are_refused() {
         {
             std::fs::write(pki.join(file), bytes).unwrap();
             let with_crl =
-                TlsPathsAndPolicy { crl: Some(pki.join(file)), ..build_tls_options(pki, "server") };
+                TlsEndpointConfig { crl: Some(pki.join(file)), ..build_tls_options(pki, "server") };
             let mut server = TestTlsServer::start(&ReloadingTls::load(with_crl).unwrap()).await;
             assert!(server.connects_with(pki, "good").await, "{file}");
             assert!(!server.connects_with(pki, "bad").await, "{file}");
@@ -399,7 +396,7 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
 fn names_can_be_asked_for() {
     let pki = create_temp_pki();
     let pki = pki.path();
-    let with_allowed_names = |name: &str, cn: &[&str], hosts: &[&str]| TlsPathsAndPolicy {
+    let with_allowed_names = |name: &str, cn: &[&str], hosts: &[&str]| TlsEndpointConfig {
         allowed_cn: cn.iter().map(|name| (*name).to_owned()).collect(),
         allowed_hostname: hosts.iter().map(|name| (*name).to_owned()).collect(),
         ..build_tls_options(pki, name)
@@ -450,20 +447,20 @@ fn broken_files_are_named_at_the_start() {
     let load_error = |files| ReloadingTls::load(files).unwrap_err().to_string();
 
     let mismatched_key =
-        TlsPathsAndPolicy { key: pki.join("peer.key"), ..build_tls_options(pki, "server") };
+        TlsEndpointConfig { key: pki.join("peer.key"), ..build_tls_options(pki, "server") };
     assert!(load_error(mismatched_key).contains("server.crt"));
     assert!(load_error(build_tls_options(pki, "missing")).contains("missing.crt"));
 
     std::fs::write(pki.join("empty.crt"), "").unwrap();
     std::fs::write(pki.join("empty.key"), "").unwrap();
     assert!(load_error(build_tls_options(pki, "empty")).contains("no certificate in"));
-    let empty_ca = TlsPathsAndPolicy {
+    let empty_ca = TlsEndpointConfig {
         trusted_ca: Some(pki.join("empty.crt")),
         ..build_tls_options(pki, "server")
     };
     assert!(load_error(empty_ca).contains("empty.crt"));
 
-    let without_ca = TlsPathsAndPolicy { trusted_ca: None, ..build_tls_options(pki, "server") };
+    let without_ca = TlsEndpointConfig { trusted_ca: None, ..build_tls_options(pki, "server") };
     assert!(ReloadingTls::load(without_ca).unwrap().reload_and_get_client_config().is_err());
 }
 

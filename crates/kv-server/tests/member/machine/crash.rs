@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use netpipe_kv_server::state_machine::{QuotaAndAuthConfig, StateMachine};
+use netpipe_kv_server::state_machine::{StateMachine, StateMachineConfig};
 use netpipe_store::RangeRequest;
 
 use super::support::{
@@ -20,7 +20,7 @@ async fn apply_until_disk_fails(
     log: &mut RandomCommandLog,
     last_index: u64,
 ) -> u64 {
-    let options = QuotaAndAuthConfig::default();
+    let options = StateMachineConfig::default();
     let Ok(machine) = StateMachine::open_on_disk(std::sync::Arc::new(disk.clone()), &options)
     else {
         return 0;
@@ -164,7 +164,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
         damaged[offset] ^= 1 << (rng() % 8);
         let opened = StateMachine::open_on_disk(
             std::sync::Arc::new(FaultDisk::with_contents(damaged)),
-            &QuotaAndAuthConfig::default(),
+            &StateMachineConfig::default(),
         );
         let result =
             opened.and_then(|machine| machine.with_reader(|reader| reader.hash_replicated_state()));

@@ -2,7 +2,7 @@
 
 use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::state_machine::{
-    AppliedLogIdAndMembership, QuotaAndAuthConfig, StateMachine, export_to_embedded_store,
+    AppliedLogPosition, StateMachine, StateMachineConfig, export_to_embedded_store,
     import_embedded_store,
 };
 use netpipe_store::{Kv, LocalKv, Op, RangeRequest, Txn};
@@ -23,9 +23,9 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     let expected = store.range(&RangeRequest::for_prefix("")).unwrap();
 
     // Import the store. A second import must not overwrite the member's state.
-    let position = AppliedLogIdAndMembership {
+    let position = AppliedLogPosition {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
-        ..AppliedLogIdAndMembership::default()
+        ..AppliedLogPosition::default()
     };
     import_embedded_store(&store, member_dir.path(), &position).unwrap();
     assert!(import_embedded_store(&store, member_dir.path(), &position).is_err());
@@ -42,7 +42,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     let lease_ttl = machine.lease_time_to_live(lease, true).unwrap();
     assert_eq!((lease_ttl.ttl, lease_ttl.keys), (1000, vec![b"leased".to_vec()]));
 
-    let error = StateMachine::open(member_dir.path(), &QuotaAndAuthConfig::default()).unwrap_err();
+    let error = StateMachine::open(member_dir.path(), &StateMachineConfig::default()).unwrap_err();
     assert!(error.to_string().contains("another process"), "{error}");
 
     // Export the member's state. A second export must not overwrite the store.

@@ -2,9 +2,7 @@
 //! defragmentation.
 
 use netpipe_kv_server::TypeConfig;
-use netpipe_kv_server::state_machine::{
-    AppliedLogIdAndMembership, StateMachine, restore_from_snapshot,
-};
+use netpipe_kv_server::state_machine::{AppliedLogPosition, StateMachine, restore_from_snapshot};
 use netpipe_store::bolt::{BoltReader, verify_snapshot_sha256_if_present};
 use openraft::alias::SnapshotMetaOf;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
@@ -120,9 +118,9 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     assert!(verify_snapshot_sha256_if_present(&file).unwrap());
 
     // Restore the file. A second restore must not overwrite the state.
-    let position = AppliedLogIdAndMembership {
+    let position = AppliedLogPosition {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
-        ..AppliedLogIdAndMembership::default()
+        ..AppliedLogPosition::default()
     };
     let dir = tempfile::tempdir().unwrap();
     let restore =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::stream;
 use netpipe_kv_server::state_machine::{
-    AlarmKind, AlarmRequest, MemberAlarm, QuotaAndAuthConfig, StateMachine,
+    AlarmKind, AlarmRequest, MemberAlarm, StateMachine, StateMachineConfig,
 };
 use netpipe_kv_server::{ApplyOutcome, RaftCommand, StateMachineOperation, TypeConfig};
 use netpipe_store::state::{EventHistoryRequest, StoreHash};
@@ -155,11 +155,11 @@ pub fn open_in_memory() -> StateMachine {
 }
 
 pub fn open_on_disk(disk: &FaultDisk) -> StateMachine {
-    StateMachine::open_on_disk(Arc::new(disk.clone()), &QuotaAndAuthConfig::default()).unwrap()
+    StateMachine::open_on_disk(Arc::new(disk.clone()), &StateMachineConfig::default()).unwrap()
 }
 
 pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
-    StateMachine::open(dir, &QuotaAndAuthConfig::default()).unwrap()
+    StateMachine::open(dir, &StateMachineConfig::default()).unwrap()
 }
 
 pub fn applied_index(machine: &StateMachine) -> u64 {

@@ -1,7 +1,7 @@
 //! Tests that a corrupt log, or another member's log, is rejected with a message and a hint, and
 //! never returns wrong data.
 
-use netpipe_kv_server::log::{ClusterAndMemberId, RaftLog};
+use netpipe_kv_server::log::{RaftLog, RaftMemberIdentity};
 use openraft::storage::RaftLogReader;
 
 use super::files::{DirectoryImage, FaultyFileSystem};
@@ -184,7 +184,7 @@ fn a_bit_that_flips_while_it_is_open_is_never_served() {
 #[test]
 fn another_members_log_is_refused() {
     let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-    let owner = ClusterAndMemberId { cluster: 0xc1, member: 0xa1 };
+    let owner = RaftMemberIdentity { cluster: 0xc1, member: 0xa1 };
 
     block_on(async {
         let log = open_log(&files).unwrap();
@@ -198,8 +198,8 @@ fn another_members_log_is_refused() {
     assert_eq!(log.owner(), Some(owner));
 
     let others = [
-        ClusterAndMemberId { cluster: 0xc2, ..owner },
-        ClusterAndMemberId { member: 0xa2, ..owner },
+        RaftMemberIdentity { cluster: 0xc2, ..owner },
+        RaftMemberIdentity { member: 0xa2, ..owner },
     ];
     for other in others {
         let error = block_on(log.persist_owner(other)).unwrap_err();

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::delete::{delete, delete_endpoints_of_exited_containers, retry_after_deleting_stale};
 use super::options::EndpointOptions;
-use super::{EndpointInterface, NetworkOrEndpointRequest};
+use super::{DockerDriverRequest, EndpointInterface};
 use crate::docker::network::unmanaged_mirror;
 use crate::docker::{DockerDriver, address_owner, ifname, records, tenant};
 use netpipe_attach::attach;
@@ -17,9 +17,7 @@ use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, LiteralOrHashedMac, Mac, NetworkName, NetworkSpec,
-};
+use netpipe_spec::{AddressSpec, AttachLinkArgs, Mac, MacArg, NetworkName, NetworkSpec};
 use netpipe_tenants::ipam::network;
 
 /// Handles `CreateEndpoint`: creates the link, and leaves it on the host for Docker to move. With
@@ -27,7 +25,7 @@ use netpipe_tenants::ipam::network;
 pub fn create(
     driver: &DockerDriver,
     ctx: &Context,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
     is_retry: bool,
 ) -> Result<Value> {
     if is_retry {
@@ -79,7 +77,7 @@ pub fn create(
 
 fn parse_endpoint_options(
     ctx: &Context,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
     network: &DockerNetworkRecord,
 ) -> Result<EndpointOptions> {
     let option_map = request.options.clone().unwrap_or_default();
@@ -213,7 +211,7 @@ impl EndpointLinkRequest<'_> {
             addresses: Vec::new(),
         };
         args.options.ifname = Some(records::endpoint_link_name(self.endpoint)?);
-        args.options.mac = self.mac.map(LiteralOrHashedMac).or(args.options.mac);
+        args.options.mac = self.mac.map(MacArg).or(args.options.mac);
         if !self.network.gives_addresses {
             return Ok(args);
         }

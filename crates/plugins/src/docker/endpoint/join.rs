@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
-use super::NetworkOrEndpointRequest;
+use super::DockerDriverRequest;
 use super::delete::delete_endpoints_of_exited_containers;
 use crate::docker::network::unmanaged_mirror;
 use crate::docker::{DockerDriver, access, dns, gateway, ifname, records, service_labels, tenant};
@@ -17,7 +17,7 @@ use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
 use netpipe_host::address::probe_segment;
 use netpipe_lookup::ResolvedTarget;
-use netpipe_plan::{RouteWithIfName, Step, default_routes};
+use netpipe_plan::{InterfaceRoute, Step, default_routes};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, NetworkSpec, RouteSpec};
@@ -49,7 +49,7 @@ pub(in crate::docker) fn find_accessible_netns_path(
 pub fn handle_join(
     driver: &DockerDriver,
     ctx: &Context,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
 ) -> Result<Value> {
     let sandbox = find_accessible_netns_path(driver, &request.sandbox_key);
     driver.sandboxes.write_netns_path(&request.endpoint, &sandbox);
@@ -261,7 +261,7 @@ fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
 pub fn finish_join_on_oper_info(
     driver: &DockerDriver,
     ctx: &Context,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
 ) -> Value {
     let network = records::load_network_record(ctx, &request.network);
     let may_replace_addresses = network.is_ok_and(|network| may_replace_docker_addresses(&network));
@@ -341,7 +341,7 @@ fn add_internal_default_routes(
         let mut routes = open_target.netns_state.routes.iter();
         if !routes.any(|other| (other.destination, other.metric) == destination_and_metric) {
             let dev = link.name.parse()?;
-            steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
+            steps.push(Step::AddRoute(InterfaceRoute { dev, route }));
         }
     }
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))

@@ -42,7 +42,7 @@ pub(super) use requested_ports::{not_the_gateway_error, parse_port_bindings};
 /// The body of a Docker call that concerns a network or one of its endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct NetworkOrEndpointRequest {
+pub struct DockerDriverRequest {
     #[serde(rename = "NetworkID")]
     pub network: String,
     #[serde(rename = "EndpointID", default)]

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::NetworkOrEndpointRequest;
+use super::DockerDriverRequest;
 use crate::docker::deserialize_request;
 use netpipe_base::{Error, Result};
 use netpipe_containers::StartingContainer;
@@ -13,7 +13,7 @@ use netpipe_sys::netns::Netns;
 
 const PORTMAP_OPTION: &str = "com.docker.network.portmap";
 
-pub fn parse_port_bindings(request: &NetworkOrEndpointRequest) -> Result<Vec<DockerPortBinding>> {
+pub fn parse_port_bindings(request: &DockerDriverRequest) -> Result<Vec<DockerPortBinding>> {
     // Docker may send `null` or leave the option out if there are no ports.
     let options = request.options.as_ref();
     let portmap = options.and_then(|options| options.get(PORTMAP_OPTION));
@@ -31,7 +31,7 @@ pub fn not_the_gateway_error() -> Error {
 /// may publish the ports. Docker would ignore them, because it offers ports only to a gateway.
 pub(super) fn reject_ports_without_gateway(
     ctx: &Context,
-    request: &NetworkOrEndpointRequest,
+    request: &DockerDriverRequest,
     network: &NetworkName,
     sandbox: &str,
 ) -> Result<()> {

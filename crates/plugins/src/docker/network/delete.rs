@@ -11,9 +11,7 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::driver_bridges::converge_driver_bridges;
 use netpipe_tenants::ipam::docker_declared;
-use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
-};
+use netpipe_tenants::object_claims::{self, ObjectUsageReader, ObjectUser, SharedObjectName};
 
 /// Handles `DeleteNetwork`: deletes the bridge and the tunnel unless they have other users, and
 /// then the record. The caller must hold the lock from [`lock_networks_and_delete_unfinished()`].
@@ -57,7 +55,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
 fn release_bridge_tunnel_or_network(
     ctx: &Context,
     network: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     is_creator: bool,
 ) -> Result<()> {
     let _lock = object_claims::lock_all_claims_on_host(ctx)?;
@@ -77,12 +75,12 @@ fn release_bridge_tunnel_or_network(
 fn is_release_postponed(
     ctx: &Context,
     network: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnelName,
+    object: &SharedObjectName,
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<bool> {
     match object {
-        NetworkBridgeOrTunnelName::Bridge(name) => {
+        SharedObjectName::Bridge(name) => {
             let would_be_deleted = ObjectUsageReader::new(ctx)
                 .read_usage(object)?
                 .is_removed_when_released_by(user, is_creator);
@@ -91,7 +89,7 @@ fn is_release_postponed(
         // `docker_declared::remove_unused_networks` deletes a tenant's network later, once no
         // stopped container remains in it. Only a network that a file of `netpipe apply` also uses
         // is released now.
-        NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
+        SharedObjectName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             let is_used_by_topology =
                 record.is_some_and(|record| !record.sharing.topologies.is_empty());

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use netpipe_base::{ShellCommand, command};
 
 use super::chain_walk::DropCause;
-use super::flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
+use super::flow::{AllowRuleScope, FilterHook, FlowProtocol, SimulatedFlow};
 
 /// The files that nftables.service loads: the first on Debian and Arch, the second on Fedora.
 const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
@@ -56,7 +56,7 @@ struct MatchKeywords<'a> {
 
 /// Returns the conditions of `scope`, as keywords with their unquoted values.
 fn list_match_conditions<'a>(
-    scope: &AllowRuleLinksAndSubnets,
+    scope: &AllowRuleScope,
     keywords: MatchKeywords<'a>,
     format_link: fn(&str) -> String,
 ) -> [(&'a str, Option<String>); 4] {
@@ -69,10 +69,7 @@ fn list_match_conditions<'a>(
 }
 
 /// Returns the conditions of `scope` as arguments of iptables or ufw.
-fn build_match_arguments(
-    scope: &AllowRuleLinksAndSubnets,
-    keywords: MatchKeywords<'static>,
-) -> ShellCommand {
+fn build_match_arguments(scope: &AllowRuleScope, keywords: MatchKeywords<'static>) -> ShellCommand {
     let mut arguments = ShellCommand::default();
     for (keyword, value) in list_match_conditions(scope, keywords, format_iptables_ifname) {
         arguments = arguments.option(keyword, value);

@@ -34,7 +34,7 @@ type RuleNumber = usize;
 const NO_RULE: RuleNumber = 0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RuleVerdictWithCertainty {
+pub(super) struct SimulatedRuleMatch {
     pub(super) verdict: NftVerdict,
     /// Whether the packet matches for sure. This is `false` if some condition could not be decided.
     pub(super) is_certain: bool,
@@ -49,7 +49,7 @@ pub(super) struct RuleVerdictWithCertainty {
     pub(super) last_drop_rule: RuleNumber,
 }
 
-impl RuleVerdictWithCertainty {
+impl SimulatedRuleMatch {
     pub(super) fn new_unconditional(verdict: NftVerdict) -> Self {
         Self {
             verdict,
@@ -177,7 +177,7 @@ pub(super) struct ChainWalker<F> {
     seen: BTreeMap<String, ChainOutcome>,
 }
 
-impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
+impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
     pub(super) fn new(read_rules: F) -> Self {
         let seen = BTreeMap::new();
         Self { read_rules, seen }
@@ -288,7 +288,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
     fn follow_rule(
         &mut self,
         chain: &str,
-        rule: &RuleVerdictWithCertainty,
+        rule: &SimulatedRuleMatch,
         depth: usize,
         outcome: &mut ChainOutcome,
     ) -> Result<Continuation> {
@@ -336,12 +336,12 @@ mod tests {
 
     /// Walks a table with the chain `base`, in which every other name leads to the chain `inner`.
     fn find_drop_location(
-        base: &[RuleVerdictWithCertainty],
-        inner: &[RuleVerdictWithCertainty],
+        base: &[SimulatedRuleMatch],
+        inner: &[SimulatedRuleMatch],
         policy_drops: bool,
     ) -> Option<(String, DropCause)> {
-        let collect_chain = |rules: &[RuleVerdictWithCertainty]| {
-            RuleVerdictWithCertainty::collect_for_chain(
+        let collect_chain = |rules: &[SimulatedRuleMatch]| {
+            SimulatedRuleMatch::collect_for_chain(
                 rules.iter().map(|rule| (Some(rule.clone()), true)),
             )
         };
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn every_rule_that_may_stop_a_packet_is_a_hazard() {
-        let certain = RuleVerdictWithCertainty::new_unconditional;
+        let certain = SimulatedRuleMatch::new_unconditional;
         let mut maybe = certain(Accept);
         maybe.add_condition(None);
         let jump = certain(Jump("inner".into()));
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn a_packet_is_stopped_only_if_no_way_lets_it_pass() {
-        let certain = RuleVerdictWithCertainty::new_unconditional;
+        let certain = SimulatedRuleMatch::new_unconditional;
         let maybe = |verdict| {
             let mut rule = certain(verdict);
             rule.add_condition(None);

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use super::chain_walk::{NO_VERDICT_JUMP_TARGET, RuleVerdictWithCertainty};
+use super::chain_walk::{NO_VERDICT_JUMP_TARGET, SimulatedRuleMatch};
 use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
@@ -27,7 +27,7 @@ struct StatefulDropSummary {
 
 impl StatefulDropSummary {
     /// Adds one rule of the chain. `effect` is what may happen to a packet that matches the rule.
-    fn add_rule(&mut self, rule: &RuleVerdictWithCertainty, effect: Self) {
+    fn add_rule(&mut self, rule: &SimulatedRuleMatch, effect: Self) {
         self.has_stateful_rule |= rule.is_stateful;
         self.may_drop |= effect.may_drop;
         // A drop depends on state if this rule or an earlier one is stateful.
@@ -47,7 +47,7 @@ impl StatefulDropSummary {
 /// case if a stateful rule in the chain `base` may drop it, or if a later rule or the chain's
 /// policy may.
 pub(super) fn drops_depend_on_conntrack(
-    mut read_rules: impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
+    mut read_rules: impl FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>,
     base: &str,
     policy_drops: bool,
 ) -> Result<bool> {
@@ -64,7 +64,7 @@ pub(super) fn drops_depend_on_conntrack(
 
 /// Summarizes `chain` and the chains that it calls. `summaries` caches the results by chain name.
 fn summarize_chain(
-    read_rules: &mut impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
+    read_rules: &mut impl FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>,
     chain: &str,
     summaries: &mut BTreeMap<String, StatefulDropSummary>,
 ) -> Result<StatefulDropSummary> {

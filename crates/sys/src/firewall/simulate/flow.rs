@@ -22,7 +22,7 @@ pub struct SimulatedFlow {
     pub destination: IpAddr,
     pub service: FlowProtocol,
     /// The conditions of the rule that is suggested for allowing the flow.
-    pub scope: AllowRuleLinksAndSubnets,
+    pub scope: AllowRuleScope,
     /// Whether the flow stays within one bridge, and so reaches the IP firewall only through
     /// br_netfilter.
     pub is_bridged: bool,
@@ -86,12 +86,12 @@ const ICMPV6_ECHO_REPLY: u8 = 129;
 const NO_INTERFACE: &str = "";
 
 /// A value in two forms: the kernel's number, which nf_tables compares, and iptables' name.
-type NumberAndName<T> = (T, &'static str);
+type NamedKernelConstant<T> = (T, &'static str);
 
 /// The link and address conditions of a rule that allows a flow. A link name that ends in `*` is a
 /// prefix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AllowRuleLinksAndSubnets {
+pub struct AllowRuleScope {
     pub input: Option<String>,
     pub output: Option<String>,
     pub source: Option<IpNetwork>,
@@ -121,10 +121,10 @@ impl SimulatedFlow {
             description,
             hook: FilterHook::Input,
             service,
-            scope: AllowRuleLinksAndSubnets {
+            scope: AllowRuleScope {
                 input: Some(link.to_owned()),
                 destination: Some(destination.into()),
-                ..AllowRuleLinksAndSubnets::default()
+                ..AllowRuleScope::default()
             },
             ..Self::new_routed(link, source, NO_INTERFACE, destination)
         }
@@ -140,10 +140,10 @@ impl SimulatedFlow {
             source,
             destination,
             service: FlowProtocol::Any,
-            scope: AllowRuleLinksAndSubnets {
+            scope: AllowRuleScope {
                 input: Some(input.to_owned()),
                 output: Some(output.to_owned()),
-                ..AllowRuleLinksAndSubnets::default()
+                ..AllowRuleScope::default()
             },
             is_bridged: false,
             gets_rule: false,
@@ -169,7 +169,7 @@ impl SimulatedFlow {
             source: self.destination,
             destination: self.source,
             service: FlowProtocol::Pong,
-            scope: AllowRuleLinksAndSubnets {
+            scope: AllowRuleScope {
                 input: self.scope.output.clone(),
                 output: self.scope.input.clone(),
                 source: self.scope.destination,
@@ -179,7 +179,7 @@ impl SimulatedFlow {
         }
     }
 
-    pub(super) fn conntrack_state(&self) -> NumberAndName<u16> {
+    pub(super) fn conntrack_state(&self) -> NamedKernelConstant<u16> {
         if self.is_untracked {
             (CT_STATE_UNTRACKED, "UNTRACKED")
         } else if self.service == FlowProtocol::Pong {
@@ -193,7 +193,7 @@ impl SimulatedFlow {
         IpFamily::from_ip(self.source)
     }
 
-    pub(super) fn protocol(&self) -> NumberAndName<u8> {
+    pub(super) fn protocol(&self) -> NamedKernelConstant<u8> {
         match self.service {
             FlowProtocol::Any | FlowProtocol::Tcp(_) => (6, "tcp"),
             FlowProtocol::Udp(_) | FlowProtocol::Dns => (17, "udp"),
@@ -232,7 +232,7 @@ impl SimulatedFlow {
     }
 
     /// Returns the destination's address type, an `RTN_*` value (linux/rtnetlink.h).
-    pub(super) fn destination_addr_type(&self) -> NumberAndName<u8> {
+    pub(super) fn destination_addr_type(&self) -> NamedKernelConstant<u8> {
         match self.destination {
             IpAddr::V4(v4) if v4.is_broadcast() => (libc::RTN_BROADCAST, "BROADCAST"),
             ip if ip.is_multicast() => (libc::RTN_MULTICAST, "MULTICAST"),

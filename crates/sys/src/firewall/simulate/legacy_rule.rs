@@ -7,28 +7,28 @@ use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 
-use super::chain_walk::{RuleVerdictWithCertainty, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
+use super::chain_walk::{STATEFUL_MATCHES, SimulatedRuleMatch, TRANSPORT_HEADER_MATCHES};
 use super::flow::SimulatedFlow;
 use crate::firewall::NftVerdict;
 use crate::firewall::foreign_rules::matches_ifname_pattern;
 
 /// Evaluates `rule`, the part of a listed line after the chain name. Returns `None` if the rule
 /// does not match the flow, or has no target.
-pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
+pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<SimulatedRuleMatch> {
     let words = shlex::split(rule)?;
     // The verdict is a placeholder until the target is reached.
-    let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+    let mut matched = SimulatedRuleMatch::new_unconditional(NftVerdict::Accept);
 
     for option in parse_options(&words) {
         match option.name {
             "-j" => {
-                return Some(RuleVerdictWithCertainty {
+                return Some(SimulatedRuleMatch {
                     verdict: target_to_verdict(option.value),
                     ..matched
                 });
             }
             "-g" => {
-                return Some(RuleVerdictWithCertainty {
+                return Some(SimulatedRuleMatch {
                     verdict: NftVerdict::Goto(option.value.to_owned()),
                     ..matched
                 });

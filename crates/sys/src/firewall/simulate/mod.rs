@@ -32,13 +32,13 @@ use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, iptables_legacy};
 use crate::link::BridgeNfCallFlags;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::AttributeWriter;
-use chain_walk::{ChainWalker, RuleVerdictWithCertainty};
+use chain_walk::{ChainWalker, SimulatedRuleMatch};
 use netpipe_base::Result;
 use nft_rule::SetLookupResult;
 
 pub use advice::{DOCKER_NFT_TABLE, FirewallBlockerAdvice};
 pub use chain_walk::DropCause;
-pub use flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
+pub use flow::{AllowRuleScope, FilterHook, FlowProtocol, SimulatedFlow};
 
 /// Simulates the firewall of the calling thread's network namespace. Each chain is read from the
 /// kernel once, when a flow first reaches it.
@@ -254,7 +254,7 @@ impl FirewallSimulator {
         entry: &EntryChain,
         chain: &str,
         flow: &SimulatedFlow,
-    ) -> Result<Vec<RuleVerdictWithCertainty>> {
+    ) -> Result<Vec<SimulatedRuleMatch>> {
         match entry.backend {
             FirewallBackend::Nft => self.evaluate_nft_chain(&entry.base, chain, flow),
             FirewallBackend::Legacy => {
@@ -268,7 +268,7 @@ impl FirewallSimulator {
         base: &BaseChain,
         chain: &str,
         flow: &SimulatedFlow,
-    ) -> Result<Vec<RuleVerdictWithCertainty>> {
+    ) -> Result<Vec<SimulatedRuleMatch>> {
         // Borrow the fields separately: the rules stay in the cache while set lookups use `nft`.
         let Self { nft, nft_rule_cache, .. } = self;
         let chain_key =
@@ -289,7 +289,7 @@ impl FirewallSimulator {
             let may_drop = nft_rule::rule_may_drop_packets(rule);
             (verdict, may_drop)
         });
-        Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
+        Ok(SimulatedRuleMatch::collect_for_chain(evaluated))
     }
 
     fn legacy_listing(&mut self, family: IpFamily) -> &str {
@@ -321,7 +321,7 @@ fn evaluate_legacy_chain(
     listing: &str,
     chain: &str,
     flow: &SimulatedFlow,
-) -> Vec<RuleVerdictWithCertainty> {
+) -> Vec<SimulatedRuleMatch> {
     let prefix = format!("-A {chain} ");
     let rules = listing.lines().filter_map(|line| line.strip_prefix(&prefix));
     let evaluated = rules.map(|rule| {
@@ -329,7 +329,7 @@ fn evaluate_legacy_chain(
         let may_drop = legacy_rule::rule_may_drop_packets(rule);
         (verdict, may_drop)
     });
-    RuleVerdictWithCertainty::collect_for_chain(evaluated)
+    SimulatedRuleMatch::collect_for_chain(evaluated)
 }
 
 fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<RawNftRule>> {

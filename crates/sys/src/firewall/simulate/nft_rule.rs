@@ -15,7 +15,7 @@
 use std::cmp::Ordering;
 
 use super::chain_walk::{
-    NO_VERDICT_JUMP_TARGET, RuleVerdictWithCertainty, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES,
+    NO_VERDICT_JUMP_TARGET, STATEFUL_MATCHES, SimulatedRuleMatch, TRANSPORT_HEADER_MATCHES,
 };
 use super::flow::{FlowProtocol, SimulatedFlow};
 use super::xt_match;
@@ -71,19 +71,19 @@ pub(super) fn evaluate_rule(
     flow: &SimulatedFlow,
     sees_ports: bool,
     lookup_set: SetLookupFn<'_>,
-) -> Option<RuleVerdictWithCertainty> {
+) -> Option<SimulatedRuleMatch> {
     let mut evaluation = RuleEvaluation {
         flow,
         sees_ports,
         registers: NftRegisters(vec![None; DATA_REGISTER_BYTES]),
         // The verdict is a placeholder until an expression gives one.
-        matched: RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept),
+        matched: SimulatedRuleMatch::new_unconditional(NftVerdict::Accept),
     };
 
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
         let step = evaluation.run_expression(AttributeReader(element), lookup_set)?;
         if let Step::Verdict(verdict) = step {
-            return Some(RuleVerdictWithCertainty { verdict, ..evaluation.matched });
+            return Some(SimulatedRuleMatch { verdict, ..evaluation.matched });
         }
     }
 
@@ -92,7 +92,7 @@ pub(super) fn evaluate_rule(
     let rule_so_far = evaluation.matched;
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
     (flow.is_any_packet && rule_so_far.is_stateful)
-        .then_some(RuleVerdictWithCertainty { verdict, ..rule_so_far })
+        .then_some(SimulatedRuleMatch { verdict, ..rule_so_far })
 }
 
 enum Step {
@@ -113,7 +113,7 @@ struct RuleEvaluation<'a> {
     sees_ports: bool,
     registers: NftRegisters,
     /// What the expressions so far have shown about the rule, such as whether it matches for sure.
-    matched: RuleVerdictWithCertainty,
+    matched: SimulatedRuleMatch,
 }
 
 impl RuleEvaluation<'_> {

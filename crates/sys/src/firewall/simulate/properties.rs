@@ -6,15 +6,15 @@
 
 use std::net::IpAddr;
 
-use super::chain_walk::RuleVerdictWithCertainty;
+use super::chain_walk::SimulatedRuleMatch;
 use super::flow::{FlowProtocol, SimulatedFlow};
 use super::legacy_rule;
 use super::nft_rule::{self, SetLookupResult};
 use crate::firewall::foreign_rules::{self, ForwardChainEntry};
 use crate::firewall::uapi::*;
 use crate::firewall::{
-    AcceptRuleMatch, IpFamily, IptablesSafeBridgeName, LinkAndSubnetMatch, MatchDirection,
-    NftVerdict, RuleSubnet, accept_rule_codec, drop_counters, iptables_legacy,
+    AcceptRuleMatch, IpFamily, IptablesSafeBridgeName, MatchDirection, NftVerdict, RuleSubnet,
+    SubnetTrafficMatch, accept_rule_codec, drop_counters, iptables_legacy,
 };
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
 use netpipe_fuzz::ValueGenerator;
@@ -218,7 +218,7 @@ fn gen_flow(generator: &mut ValueGenerator<'_>) -> SimulatedFlow {
     }
 }
 
-fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
+fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<SimulatedRuleMatch> {
     let sees_ports = false;
     nft_rule::evaluate_rule(rule, flow, sees_ports, &mut |_, _| SetLookupResult::Unknown)
 }
@@ -411,7 +411,7 @@ fn gen_subnet_match(
     let Some((star, plus)) = link_wildcards else {
         return (AcceptRuleMatch::Route(subnet, direction), condition);
     };
-    let nat = LinkAndSubnetMatch::try_new(&format!("{link}{star}"), subnet.get(), direction);
+    let nat = SubnetTrafficMatch::try_new(&format!("{link}{star}"), subnet.get(), direction);
     let condition = format!("{condition} {} {link}{plus}", direction.iptables_interface_flag());
     (AcceptRuleMatch::Nat(nat.unwrap()), condition)
 }

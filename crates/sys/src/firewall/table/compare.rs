@@ -79,7 +79,7 @@ impl NftTableSnapshot {
 /// The desired state of some chains and set elements of a large table, which is updated piece by
 /// piece instead of being replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DesiredChainsAndElements {
+pub struct DesiredTableContents {
     pub chains: BTreeMap<String, Vec<NftRule>>,
     pub elements: BTreeSet<SetElement>,
 }
@@ -90,7 +90,7 @@ pub struct NftTablePatch {
     pub(super) table: NftTable,
     /// Whether the patch creates or replaces the table.
     pub recreates_table: bool,
-    pub(super) written: Vec<ChainWithRules>,
+    pub(super) written: Vec<NftChainContents>,
     /// The chains to delete. Each is also in `flushed`.
     pub(super) deleted: BTreeSet<String>,
     /// The existing chains that must be emptied first, because they are rewritten or deleted.
@@ -105,7 +105,7 @@ pub struct NftTablePatch {
     pub(super) generation: u32,
 }
 
-type ChainWithRules = (String, Vec<NftRule>);
+type NftChainContents = (String, Vec<NftRule>);
 
 impl NftTablePatch {
     /// Builds a patch that creates or replaces a small table. `table` must contain all of its rules
@@ -116,7 +116,7 @@ impl NftTablePatch {
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         let elements = take(&mut table.elements);
 
-        let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
+        let mut patch = Self::new_replacement(table, DesiredTableContents::default());
         patch.written = written;
         patch.element_changes.added.extend(elements);
         patch
@@ -124,7 +124,7 @@ impl NftTablePatch {
 
     /// Builds a patch that creates or replaces a large table. `layout` has its sets and base
     /// chains, and `desired` has its other chains and its set elements.
-    pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
+    pub fn new_replacement(layout: NftTable, desired: DesiredTableContents) -> Self {
         Self {
             recreates_table: true,
             // A recreated table starts empty, so comparing with an empty snapshot lists everything
@@ -138,7 +138,7 @@ impl NftTablePatch {
     pub fn from_diff(
         layout: NftTable,
         snapshot: &NftTableSnapshot,
-        desired: DesiredChainsAndElements,
+        desired: DesiredTableContents,
     ) -> Self {
         let chain_changes = diff_chains(&layout, snapshot, desired.chains);
 
@@ -187,7 +187,7 @@ impl NftTablePatch {
 }
 
 struct ChainChanges {
-    written: Vec<ChainWithRules>,
+    written: Vec<NftChainContents>,
     deleted: BTreeSet<String>,
     flushed: BTreeSet<String>,
 }

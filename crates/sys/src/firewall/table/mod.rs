@@ -40,7 +40,7 @@ use super::set::{NftSet, SetElement};
 use super::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 
-pub use compare::{DesiredChainsAndElements, NftTableDiff, NftTablePatch};
+pub use compare::{DesiredTableContents, NftTableDiff, NftTablePatch};
 pub use connmark_cache::build_skip_if_allowed_nft_rules;
 pub use expiring_elements::ExpiringSetElement;
 pub use port_ingress::PortIngressTable;
@@ -164,7 +164,7 @@ pub struct NftTable {
     /// Whether the table is updated chain by chain ("patched"), because it is too large to replace
     /// on every change. If so, this `NftTable` holds only the layout: the sets and the base chains.
     /// A base chain there is empty, or has just the rules of `build_skip_if_allowed_nft_rules`. The
-    /// full rules are in `DesiredChainsAndElements`.
+    /// full rules are in `DesiredTableContents`.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,

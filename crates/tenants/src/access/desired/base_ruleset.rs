@@ -24,7 +24,7 @@ use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    ConntrackExpr, DesiredChainsAndElements, IpFamily, NfHook, NftExpr, NftRule, NftSet, NftTable,
+    ConntrackExpr, DesiredTableContents, IpFamily, NfHook, NftExpr, NftRule, NftSet, NftTable,
     SetKeyField, build_skip_if_allowed_nft_rules,
 };
 
@@ -104,8 +104,8 @@ pub fn build_base_ruleset(
     tenant: &TenantName,
     lan: &HostLanAddresses,
     kept_defaults: &[(AccessDirection, IpNetwork)],
-) -> DesiredChainsAndElements {
-    let mut ruleset = DesiredChainsAndElements {
+) -> DesiredTableContents {
+    let mut ruleset = DesiredTableContents {
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
@@ -129,7 +129,7 @@ struct DefaultList {
 }
 
 fn add_default_list_chains(
-    ruleset: &mut DesiredChainsAndElements,
+    ruleset: &mut DesiredTableContents,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Vec<DefaultList> {

@@ -15,14 +15,14 @@ use super::list_chains::{
     add_desired_chains_for_attachment_ip, chain_names_for_address,
     parse_chain_direction_and_address, preserve_lost_network_chains,
 };
-use super::member_names::{AddressOwnerAndNames, address_in_element};
+use super::member_names::{HashedAddressOwnership, address_in_element};
 use super::{AccessDirection, HostLanAddresses, TABLE_NAME};
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::AttachmentIdAndAccessListNames;
+use crate::mesh::member::AccessListIdentity;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TenantName, escape_and_truncate};
 use netpipe_sys::firewall::{
-    DesiredChainsAndElements, NftTablePatch, NftTableSnapshot, NftValue, SetElement,
+    DesiredTableContents, NftTablePatch, NftTableSnapshot, NftValue, SetElement,
 };
 
 /// Returns whether any network of the tenant, or any of `records`, has an access list.
@@ -49,7 +49,7 @@ pub struct AccessTableInputs<'f> {
     /// that leads to it.
     pub routes: BTreeMap<IpAddr, String>,
     /// The tenant's containers on other hosts, by address.
-    pub remote_members: BTreeMap<IpAddr, AttachmentIdAndAccessListNames>,
+    pub remote_members: BTreeMap<IpAddr, AccessListIdentity>,
     /// Whether `remote_members` was just read from the store. If not, the kernel's table may be
     /// more recent.
     pub is_current: bool,
@@ -85,7 +85,7 @@ impl AccessTableInputs<'_> {
     pub fn build_desired_ruleset(
         &self,
         snapshot: &mut NftTableSnapshot,
-    ) -> Option<DesiredChainsAndElements> {
+    ) -> Option<DesiredTableContents> {
         let local_addresses = self.find_local_addresses();
         let records = local_addresses.attachments.values().copied();
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
@@ -212,7 +212,7 @@ impl AccessTableInputs<'_> {
         &self,
         snapshot: &NftTableSnapshot,
         local_addresses: &LocalAddresses<'_>,
-    ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
+    ) -> BTreeMap<IpAddr, HashedAddressOwnership> {
         let mut ownerships = self.remote_ownerships(snapshot);
         // The router has routes to local containers for the `unrecorded` addresses, so those
         // addresses must not get the names of a container on another host.
@@ -220,8 +220,8 @@ impl AccessTableInputs<'_> {
 
         let is_local = true;
         for (&ip, record) in &local_addresses.attachments {
-            let member = AttachmentIdAndAccessListNames::from_record(record);
-            ownerships.insert(ip, AddressOwnerAndNames::new(&member, is_local));
+            let member = AccessListIdentity::from_record(record);
+            ownerships.insert(ip, HashedAddressOwnership::new(&member, is_local));
         }
         ownerships
     }
@@ -231,15 +231,15 @@ impl AccessTableInputs<'_> {
     fn remote_ownerships(
         &self,
         snapshot: &NftTableSnapshot,
-    ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
+    ) -> BTreeMap<IpAddr, HashedAddressOwnership> {
         let is_local = false;
         let mut ownerships: BTreeMap<_, _> = self
             .remote_members
             .iter()
-            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, is_local)))
+            .map(|(ip, member)| (*ip, HashedAddressOwnership::new(member, is_local)))
             .collect();
         if !self.is_current {
-            let mut in_kernel = AddressOwnerAndNames::parse_map_elements(&snapshot.elements);
+            let mut in_kernel = HashedAddressOwnership::parse_map_elements(&snapshot.elements);
             in_kernel.retain(|_, ownership| !ownership.owner.is_local());
             ownerships.extend(in_kernel);
         }

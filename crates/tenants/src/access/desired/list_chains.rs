@@ -18,7 +18,7 @@ use super::{
     AccessDirection, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
     icmp_protocol_number, simultaneous_open,
 };
-use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
+use crate::managed_network::{ManagedNetworks, TenantNetworksView};
 use crate::nft::rule;
 use crate::ports::desired::to_l4_protocol;
 use crate::ports::ingress;
@@ -29,7 +29,7 @@ use netpipe_spec::access::{
 };
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{
-    ConntrackExpr, DesiredChainsAndElements, IpFamily, NftDataType, NftExpr, NftRule, NftSet,
+    ConntrackExpr, DesiredTableContents, IpFamily, NftDataType, NftExpr, NftRule, NftSet,
     NftTableSnapshot, NftValue, NftVerdict, SetElement, SetKeyField,
 };
 
@@ -65,7 +65,7 @@ impl Check {
 
 /// Adds the chains for one address of a local attachment to `ruleset`.
 pub fn add_desired_chains_for_attachment_ip(
-    ruleset: &mut DesiredChainsAndElements,
+    ruleset: &mut DesiredTableContents,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -125,7 +125,7 @@ fn select_lists_needing_chains(
 }
 
 fn add_chain_and_map_element(
-    ruleset: &mut DesiredChainsAndElements,
+    ruleset: &mut DesiredTableContents,
     direction: AccessDirection,
     ip: IpAddr,
     rules: Vec<NftRule>,
@@ -207,7 +207,7 @@ pub fn preserve_lost_network_chains(
 }
 
 pub(super) fn access_lists_to_nft_rules(
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
@@ -274,7 +274,7 @@ fn subnet_match_exprs(family: IpFamily, side: PacketSide, subnet: IpNetwork) -> 
 /// Returns the conditions under which a connection's client is from `source`. Any one of them
 /// suffices, so an empty list matches no client.
 fn client_conditions(
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     source: &InboundSource,
     family: IpFamily,
     check: Check,
@@ -358,7 +358,7 @@ fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
 /// Builds the rules that check a UDP connection in reverse, because both of its ends may have sent
 /// first. See [`simultaneous_open`].
 fn build_udp_simultaneous_open_rules(
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
@@ -410,7 +410,7 @@ fn build_reverse_accept_rule(ports: &[NftExpr], client: &[NftExpr]) -> NftRule {
 /// Builds the rules for an inbound list's entries. A client that may reach some ports may also send
 /// ICMP, such as pings.
 fn inbound_list_to_nft_rules(
-    tenant: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNetworksView<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {

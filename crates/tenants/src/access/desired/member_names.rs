@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use super::deny_log::{DENY_LOG_TIMEOUT, deny_log_sets};
 use super::{NameHash, resolved_ips_set};
-use crate::mesh::member::AttachmentIdAndAccessListNames;
-use netpipe_plan::router::stale::VacatedAndTakenAddresses;
+use crate::mesh::member::AccessListIdentity;
+use netpipe_plan::router::stale::AddressOwnerChanges;
 use netpipe_registry::record::AttachmentId;
 use netpipe_sys::firewall::{
     IpFamily, NftDataType, NftExpr, NftSet, NftTablePatch, NftValue, PacketSide, SetElement,
@@ -35,7 +35,7 @@ pub struct AddressOwnerHash {
 }
 
 impl AddressOwnerHash {
-    fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
+    fn new(member: &AccessListIdentity, is_local: bool) -> Self {
         let port_name = member.port.as_ref().map_or("", |port| port.as_str());
         let NameHash([router_port_hash, _]) = NameHash::from_name(port_name);
         Self { router_port_hash, id_hash: Self::hash_attachment_id(&member.owner, is_local) }
@@ -58,7 +58,7 @@ impl AddressOwnerHash {
 
 /// The owner and the hashed names of one address, as the access list table stores them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AddressOwnerAndNames {
+pub struct HashedAddressOwnership {
     pub owner: AddressOwnerHash,
     names: Vec<NameHash>,
 }
@@ -94,8 +94,8 @@ pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
     }
 }
 
-impl AddressOwnerAndNames {
-    pub fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
+impl HashedAddressOwnership {
+    pub fn new(member: &AccessListIdentity, is_local: bool) -> Self {
         Self {
             owner: AddressOwnerHash::new(member, is_local),
             names: member.names.iter().map(|name| NameHash::from_name(name)).collect(),
@@ -153,16 +153,16 @@ impl AddressOwnerAndNames {
 
 /// Returns the addresses that `patch` takes from their owners, or gives to new owners. Owners are
 /// compared by their router port, so renaming an owner does not count as a change.
-pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
-    let old_owners = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed);
-    let new_owners = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.added);
+pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> AddressOwnerChanges {
+    let old_owners = HashedAddressOwnership::parse_map_elements(&patch.element_changes.removed);
+    let new_owners = HashedAddressOwnership::parse_map_elements(&patch.element_changes.added);
 
     let vacated = ips_without_same_port_in(&old_owners, &new_owners);
     let taken = ips_without_same_port_in(&new_owners, &old_owners);
     let was_local = |ip: &IpAddr| old_owners.get(ip).is_some_and(|old| old.owner.is_local());
     let vacated_on_this_host = vacated.iter().copied().filter(was_local).collect();
 
-    VacatedAndTakenAddresses {
+    AddressOwnerChanges {
         // A container that leaves this host loses the addresses that DNS has resolved for it.
         ended: vacated_on_this_host,
         resolved_address_sets: IpFamily::ALL.map(resolved_ips_set).into(),
@@ -176,8 +176,8 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
 
 /// Returns the addresses in `owners` that `others` lacks, or gives to another router port.
 fn ips_without_same_port_in(
-    owners: &BTreeMap<IpAddr, AddressOwnerAndNames>,
-    others: &BTreeMap<IpAddr, AddressOwnerAndNames>,
+    owners: &BTreeMap<IpAddr, HashedAddressOwnership>,
+    others: &BTreeMap<IpAddr, HashedAddressOwnership>,
 ) -> BTreeSet<IpAddr> {
     let mut ips = BTreeSet::new();
     for (ip, ownership) in owners {

@@ -30,12 +30,12 @@ pub use list_chains::{
     preserve_lost_network_chains,
 };
 pub use member_names::{
-    AddressOwnerAndNames, AddressOwnerHash, find_ips_changing_owner_in_patch,
+    AddressOwnerHash, HashedAddressOwnership, find_ips_changing_owner_in_patch,
     owner_map_key_at_position,
 };
 pub use netpipe_spec::access::PRIVATE_SUBNETS;
 pub use resolved_ips::{
-    AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrCnameTarget, resolved_ips_set,
+    AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedDestination, resolved_ips_set,
 };
 
 use sha2::{Digest as _, Sha256};

@@ -33,7 +33,7 @@ const MAX_ENTRIES: u32 = 1 << 20;
 const ALLOWED_BY_DNS_CONNMARK_BIT: u32 = 1 << 31;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ResolvedIpOrCnameTarget {
+pub enum ResolvedDestination {
     Address(IpAddr),
     /// The target name of a CNAME, SRV or MX record, which the client may resolve next. No rule
     /// matches on the name. It is stored in the nftables set only so that it survives an agent
@@ -47,7 +47,7 @@ pub enum ResolvedIpOrCnameTarget {
 pub struct AllowedDnsAnswer {
     pub domain: DomainPattern,
     pub client: IpAddr,
-    pub answer: ResolvedIpOrCnameTarget,
+    pub answer: ResolvedDestination,
 }
 
 impl AllowedDnsAnswer {
@@ -59,8 +59,8 @@ impl AllowedDnsAnswer {
         // The key is a hash and two addresses. If the answer is a name, it has no address: include
         // the name in the hash, and repeat the client's address instead.
         let (text, address) = match &self.answer {
-            ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
-            ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
+            ResolvedDestination::Address(address) => (domain.to_string(), *address),
+            ResolvedDestination::Name(name) => (format!("{domain} {name}"), *client),
         };
 
         if family != IpFamily::from_ip(address) {

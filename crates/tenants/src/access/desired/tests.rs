@@ -7,11 +7,11 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::AttachmentIdAndAccessListNames;
+use crate::mesh::member::AccessListIdentity;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::InboundSource;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::{DesiredChainsAndElements, NftTablePatch, NftTableSnapshot};
+use netpipe_sys::firewall::{DesiredTableContents, NftTablePatch, NftTableSnapshot};
 
 fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -88,7 +88,7 @@ fn sample_attachment(
 fn build_sample_ruleset(
     snapshot: &mut NftTableSnapshot,
     change: impl FnOnce(&mut AccessTableInputs<'_>),
-) -> Option<DesiredChainsAndElements> {
+) -> Option<DesiredTableContents> {
     let managed_networks = ManagedNetworks::default();
     let tenant: TenantName = "acme".parse().unwrap();
     let mut inputs = AccessTableInputs {
@@ -107,11 +107,11 @@ fn build_sample_ruleset(
 
 fn build_fresh_ruleset(
     change: impl FnOnce(&mut AccessTableInputs<'_>),
-) -> Option<DesiredChainsAndElements> {
+) -> Option<DesiredTableContents> {
     build_sample_ruleset(&mut NftTableSnapshot::default(), change)
 }
 
-fn ruleset_to_kernel_table(ruleset: DesiredChainsAndElements) -> NftTableSnapshot {
+fn ruleset_to_kernel_table(ruleset: DesiredTableContents) -> NftTableSnapshot {
     NftTableSnapshot {
         chains: ruleset.chains.into_keys().map(|name| (name, Vec::new())).collect(),
         elements: ruleset.elements,
@@ -121,7 +121,7 @@ fn ruleset_to_kernel_table(ruleset: DesiredChainsAndElements) -> NftTableSnapsho
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
-    let api = AttachmentIdAndAccessListNames::address_map_from_record(&sample_attachment(
+    let api = AccessListIdentity::address_map_from_record(&sample_attachment(
         "h2",
         "api",
         "10.0.0.6",
@@ -133,7 +133,10 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
     for (is_current, count) in [(false, 2), (true, 1)] {
         let after =
             build_sample_ruleset(&mut before.clone(), |inputs| inputs.is_current = is_current);
-        assert_eq!(AddressOwnerAndNames::parse_map_elements(&after.unwrap().elements).len(), count);
+        assert_eq!(
+            HashedAddressOwnership::parse_map_elements(&after.unwrap().elements).len(),
+            count
+        );
     }
 }
 

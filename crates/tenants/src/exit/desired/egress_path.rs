@@ -33,7 +33,7 @@ pub struct HostRoutingState {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct EgressSourceIpAndLink {
+pub struct EgressPath {
     pub source: IpAddr,
     /// The link through which the packets must leave. `None` if the host's own routes choose the
     /// link.
@@ -82,7 +82,7 @@ impl HostRoutingState {
         &self,
         exit: &TenantExitSelector,
         ipv6: bool,
-    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
+    ) -> Result<EgressPath, ExitUnavailable> {
         match exit {
             TenantExitSelector::Link(name) => self.resolve_link_exit(name, ipv6),
             TenantExitSelector::Addresses(addresses) => self.resolve_address_exit(addresses, ipv6),
@@ -98,11 +98,7 @@ impl HostRoutingState {
         })
     }
 
-    fn resolve_link_exit(
-        &self,
-        name: &IfName,
-        ipv6: bool,
-    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
+    fn resolve_link_exit(&self, name: &IfName, ipv6: bool) -> Result<EgressPath, ExitUnavailable> {
         let is_named = |link: &&Link| {
             let mut names = link.altnames.iter().chain([&link.name]);
             names.any(|link_name| link_name == name.as_str())
@@ -137,7 +133,7 @@ impl HostRoutingState {
         let required_link = self
             .build_egress_link(link, ipv6)
             .ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
-        Ok(EgressSourceIpAndLink { source: source.ip.ip(), required_link: Some(required_link) })
+        Ok(EgressPath { source: source.ip.ip(), required_link: Some(required_link) })
     }
 
     /// Resolves an exit that lists source addresses, to the first of them that is on a link that is
@@ -146,7 +142,7 @@ impl HostRoutingState {
         &self,
         addresses: &[IpAddr],
         ipv6: bool,
-    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
+    ) -> Result<EgressPath, ExitUnavailable> {
         let sources = Vec::from_iter(addresses.iter().copied().filter(|ip| ip.is_ipv6() == ipv6));
         if sources.is_empty() {
             return Err(ExitUnavailable::NoAddressOfFamily);
@@ -160,7 +156,7 @@ impl HostRoutingState {
             };
             if link.up {
                 let required_link = self.require_link_if_secondary(link, ipv6);
-                return Ok(EgressSourceIpAndLink { source, required_link });
+                return Ok(EgressPath { source, required_link });
             }
             reason = ExitUnavailable::Down(link.name.clone());
         }
@@ -316,7 +312,7 @@ mod tests {
     fn describe_egress_path(exit: &str, ipv6: bool) -> String {
         match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
             Err(reason) => reason.to_string(),
-            Ok(EgressSourceIpAndLink { source, required_link }) => {
+            Ok(EgressPath { source, required_link }) => {
                 required_link.map_or(source.to_string(), |required_link| {
                     let routes = netpipe_spec::join_with_commas(&required_link.routes);
                     let gateway_marker = if required_link.lacks_gateway { "?" } else { "" };

@@ -6,7 +6,7 @@
 mod egress_path;
 mod rules;
 
-pub use egress_path::{EgressLink, EgressSourceIpAndLink, ExitUnavailable, HostRoutingState};
+pub use egress_path::{EgressLink, EgressPath, ExitUnavailable, HostRoutingState};
 pub use rules::{TABLE_NAME, build_exit_nft_table, parse_uplink_from_set_element};
 
 use std::net::IpAddr;
@@ -45,7 +45,7 @@ pub struct ResolvedExit {
     /// The source address that the tenant's packets have when they reach the host.
     pub address: IpAddr,
     /// The source address and link with which the packets leave the host, or why there is none.
-    pub egress_path: Result<EgressSourceIpAndLink, ExitUnavailable>,
+    pub egress_path: Result<EgressPath, ExitUnavailable>,
 }
 
 impl ResolvedExit {
@@ -163,7 +163,7 @@ pub(crate) fn kill_switch_multicast_mac_neighbour(
 #[cfg(test)]
 mod tests {
     use super::{
-        EgressLink, EgressSourceIpAndLink, ROUTING_RULE_PRIORITY, ResolvedExit, RoutingRule,
+        EgressLink, EgressPath, ROUTING_RULE_PRIORITY, ResolvedExit, RoutingRule,
         TenantExitSelector,
     };
 
@@ -180,7 +180,7 @@ mod tests {
             number: 1,
             exit: TenantExitSelector::Link(egress_link.link.clone()),
             address: "100.64.0.1".parse().unwrap(),
-            egress_path: Ok(EgressSourceIpAndLink {
+            egress_path: Ok(EgressPath {
                 source: "192.0.2.1".parse().unwrap(),
                 required_link: Some(egress_link),
             }),

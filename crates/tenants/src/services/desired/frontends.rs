@@ -9,8 +9,7 @@ use super::rules::{backend_count_in_chain_name, build_balancer_chain};
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_plan::router::stale::StaleServiceFlows;
 use netpipe_sys::firewall::{
-    DesiredChainsAndElements, NftTablePatch, NftTableSnapshot, NftValue, SetElement,
-    SetElementChanges,
+    DesiredTableContents, NftTablePatch, NftTableSnapshot, NftValue, SetElement, SetElementChanges,
 };
 
 /// Some or all frontends of a router, each with the backends that get its new connections.
@@ -101,11 +100,8 @@ impl BackendsByFrontend {
     ///
     /// The chains in `snapshot` for other backend counts are kept, because an update of one
     /// frontend cannot tell whether another frontend needs them.
-    pub fn build_chains_and_elements(
-        &self,
-        snapshot: &NftTableSnapshot,
-    ) -> DesiredChainsAndElements {
-        let mut ruleset = DesiredChainsAndElements::default();
+    pub fn build_chains_and_elements(&self, snapshot: &NftTableSnapshot) -> DesiredTableContents {
+        let mut ruleset = DesiredTableContents::default();
         let mut counts = self.distinct_backend_counts();
         counts.extend(snapshot.chains.keys().filter_map(|name| backend_count_in_chain_name(name)));
         for count in counts {

@@ -11,8 +11,8 @@ use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    DesiredChainsAndElements, IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr,
-    NftRule, NftSet, NftTable, NftValue, NftVerdict, SetElement, SetKeyField,
+    DesiredTableContents, IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftRule,
+    NftSet, NftTable, NftValue, NftVerdict, SetElement, SetKeyField,
 };
 
 const BACKEND_SELECTION_CHAIN: &str = "choose";
@@ -94,12 +94,12 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
     })
 }
 
-pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
+pub fn build_dnat_and_hairpin_chains() -> DesiredTableContents {
     let chains = [
         (BACKEND_SELECTION_CHAIN.into(), build_backend_selection_rules()),
         (HAIRPIN_SNAT_CHAIN.into(), IpFamily::ALL.map(build_hairpin_snat_rule).into()),
     ];
-    DesiredChainsAndElements { chains: chains.into(), ..DesiredChainsAndElements::default() }
+    DesiredTableContents { chains: chains.into(), ..DesiredTableContents::default() }
 }
 
 fn build_backend_selection_rules() -> Vec<NftRule> {

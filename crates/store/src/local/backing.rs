@@ -9,13 +9,13 @@ use super::disk::StorageFile;
 use netpipe_base::lock_ignoring_poison;
 
 #[derive(Debug)]
-pub(super) enum FileOrMemory {
+pub(super) enum LocalStoreBacking {
     File(Arc<File>),
     /// A copy of the file's contents. Writes to the copy never reach the file.
     Copy(Mutex<Vec<u8>>),
 }
 
-impl FileOrMemory {
+impl LocalStoreBacking {
     pub(super) fn copy_into_memory(file: &Arc<File>) -> io::Result<Self> {
         let len = usize::try_from(StorageFile::len(file)?).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
@@ -28,7 +28,7 @@ fn offset_to_usize(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(io::Error::other)
 }
 
-impl StorageFile for FileOrMemory {
+impl StorageFile for LocalStoreBacking {
     fn len(&self) -> io::Result<u64> {
         match self {
             Self::File(file) => StorageFile::len(file),
