@@ -22,7 +22,11 @@ pub fn reserve(directory: &Path, count: usize) -> Result<Value> {
     let mut micros = Vec::new();
     for number in (first..).take(count) {
         let asked = Instant::now();
-        if !registry.add_reservation(&network, IpAddr::from(Ipv4Addr::from(number)), None)? {
+        if !registry.reserve_address_if_free(
+            &network,
+            IpAddr::from(Ipv4Addr::from(number)),
+            None,
+        )? {
             return Err(Error::conflict("the address is taken: give a new directory"));
         }
         let spent = asked.elapsed().as_micros();

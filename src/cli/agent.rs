@@ -224,7 +224,7 @@ fn format_repair_pause(pause: &AgentPause) -> String {
 
 /// Resolves the argument of `agent pause` or `agent resume` to the object's name in the records. A
 /// container may be specified by its ID.
-fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<String> {
+fn resolve_name_of_object_to_pause(ctx: &Context, object_arg: &str) -> Result<String> {
     let mut known_names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
@@ -268,7 +268,7 @@ fn pause_repairs(
 ) -> Result<()> {
     let name = match object_arg {
         Some(object_arg) => {
-            Some(pause_arg_to_recorded_object_name(&open_read_only_context(global)?, object_arg)?)
+            Some(resolve_name_of_object_to_pause(&open_read_only_context(global)?, object_arg)?)
         }
         None => None,
     };
@@ -305,7 +305,7 @@ fn resume_repairs(
     let name = match object_arg {
         Some(object_arg) if is_paused(object_arg) => Some(object_arg.to_owned()),
         Some(object_arg) => {
-            Some(pause_arg_to_recorded_object_name(&open_read_only_context(global)?, object_arg)?)
+            Some(resolve_name_of_object_to_pause(&open_read_only_context(global)?, object_arg)?)
         }
         None => None,
     };
@@ -395,7 +395,7 @@ pub struct DnsServerCommand {
 impl DnsServerCommand {
     pub fn run(self, global: &GlobalOptions) -> Result<()> {
         init_logging_and_tune_malloc(self.log_format, global);
-        netpipe_sys::process::mark_process_long_running();
+        netpipe_sys::process::prefer_threads_over_child_processes();
 
         let result = global.load_settings().and_then(|settings| {
             // The server returns this description of its program and settings when it is asked for

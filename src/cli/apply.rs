@@ -90,8 +90,11 @@ impl RunCommand for ApplyTopologyCommand {
         // follow the changes that were just made.
         mirrored_network::sync_changed_networks(ctx, &list_changed_networks(&report));
         print_apply_report(&report, out);
-        attach::warn_if_restart_loses_links(ctx, list_attached_records(&report));
-        renewer_process::warn_if_leases_will_expire(ctx, list_attached_records(&report));
+        attach::warn_if_restart_loses_links(ctx, list_attachment_records_in_report(&report));
+        renewer_process::warn_if_leases_will_expire(
+            ctx,
+            list_attachment_records_in_report(&report),
+        );
 
         // A Compose project may have created a bridge or tunnel that this file requests too. That
         // object must now survive the cleanup that follows the project's end.
@@ -115,7 +118,7 @@ fn list_changed_networks(report: &ApplyReport) -> Vec<NetworkName> {
     names
 }
 
-fn list_attached_records(report: &ApplyReport) -> Vec<&AttachmentRecord> {
+fn list_attachment_records_in_report(report: &ApplyReport) -> Vec<&AttachmentRecord> {
     let mut records = Vec::new();
     for (_, result) in &report.changes {
         if let ChangeResult::Attached(outcome) = result {

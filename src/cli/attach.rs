@@ -10,7 +10,9 @@ use serde_json::json;
 use super::attach_lists::ListChangeWatch;
 use super::output_view::{AttachmentView, define_json_view};
 use super::{RunCommand, attach_argv, dhcp, exact_output};
-use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, ChangeMode, DryRunHost};
+use netpipe_attach::attach::{
+    self, AttachChangeKind, AttachOutcome, AttachmentChangeMode, DryRunHost,
+};
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
@@ -152,10 +154,13 @@ impl RunCommand for AttachCommand {
         // Give the context a way to read the command line that the user typed, so that error hints
         // can quote and correct it.
         let read_typed_args = attach_argv::find_positionals_in_process_argv;
-        let ctx = &ctx.for_origin(RequestOrigin::Typed(read_typed_args));
+        let ctx = &ctx.clone_with_request_origin(RequestOrigin::Typed(read_typed_args));
 
-        let mode =
-            if exact { ChangeMode::Exact } else { ChangeMode::for_plain_request(ctx, &request) };
+        let mode = if exact {
+            AttachmentChangeMode::Exact
+        } else {
+            AttachmentChangeMode::for_request_without_exact_flag(ctx, &request)
+        };
         if dry_run {
             let host = DryRunHost {
                 describe_drift: &|record| describe_drift(ctx, record),
@@ -261,7 +266,7 @@ impl AttachCommand {
         let user_typed_host = self.target == TargetArg::HostWord;
         // Only a container can be waited for, so with `--wait` even `host` names a container.
         let target = match self.wait {
-            Some(_) => self.target.into_target_as_container(),
+            Some(_) => self.target.into_target_with_host_as_container_name(),
             None => ctx.resolve_target_arg(&self.target)?,
         };
 
@@ -297,7 +302,7 @@ impl AttachCommand {
         self.reject_replace_option()?;
 
         if let Some(seconds) = self.wait {
-            let target = self.target.clone().into_target_as_container();
+            let target = self.target.clone().into_target_with_host_as_container_name();
             // The target may name a Compose service with several containers, and then the command
             // waits for each of them.
             let containers =
@@ -317,7 +322,7 @@ impl AttachCommand {
 
     /// Prints each attachment that a Compose hook has made. With `--hold`, also starts renewing the
     /// attachment's DHCP leases.
-    pub fn print_hook_and_renew_leases(
+    pub fn print_hook_outcomes_and_start_renewal(
         &self,
         ctx: &Context,
         hook_outcomes: &[ComposeHookOutcome],
@@ -386,7 +391,7 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let verb = verb_for_change(outcome.change);
     let target = &record.owner.target;
     let ifname = &record.owner.ifname;
-    let link = record.link_label();
+    let link = record.link_name_for_display();
     let addresses = comma_list_or_dash(record.static_and_leased_addresses());
 
     let peer_text = format_veth_peer_suffix(record);

@@ -79,7 +79,7 @@ mod tests {
         );
         // Swap the first two positional arguments. An empty replacement removes the fourth.
         assert_eq!(
-            scanned.format_with_replacements(&[(0, "web"), (1, "br0"), (3, "")]),
+            scanned.format_command_with_replaced_args(&[(0, "web"), (1, "br0"), (3, "")]),
             line.replace("br0 --hold web", "web --hold br0").replace(" fd00::6/64", "")
         );
     }

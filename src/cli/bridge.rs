@@ -22,10 +22,10 @@ use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
     escape_and_truncate,
 };
-use netpipe_tenants::object_claims::{SharedObjectName, claim_for_topology_or_command};
+use netpipe_tenants::object_claims::{SharedObjectName, record_topology_or_command_as_user};
 use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_topology::apply::ExactObjectRequest;
-use netpipe_topology::hooks::{HostObjectRequest, lock_if_recorded};
+use netpipe_topology::hooks::{HostObjectRequest, lock_hook_objects_if_recorded};
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
@@ -99,7 +99,7 @@ impl RunCommand for BridgeCommand {
                 Some(HostObjectRequest::Bridge(Box::new(add.to_topology_item(ctx).ok()?)))
             }
             // A port is not an object of its own, but a part of its bridge.
-            Self::Port(port) => port.requested_port(ctx).map(HostObjectRequest::Part),
+            Self::Port(port) => port.requested_bridge_port_id(ctx).map(HostObjectRequest::Part),
             _ => None,
         }
     }
@@ -115,7 +115,12 @@ impl RunCommand for BridgeCommand {
                 // NAT enables forwarding on the links that have an address, and the bridge may have
                 // been one of them.
                 sync_nat_with_host_routing(ctx);
-                out.print_named_change("removed", removed, "bridge", name.as_str());
+                out.print_change_status_by_kind_and_name(
+                    "removed",
+                    removed,
+                    "bridge",
+                    name.as_str(),
+                );
             }
             Self::List => {
                 let linux_bridges = bridge::list(ctx)?;
@@ -144,17 +149,17 @@ impl BridgeAddArgs {
         let _lock = if self.dry_run || sidecar::is_compose_hook() {
             None
         } else {
-            lock_if_recorded(ctx, HookHostObjectId::Bridge(item.name.clone()))?
+            lock_hook_objects_if_recorded(ctx, HookHostObjectId::Bridge(item.name.clone()))?
         };
 
         if self.exact {
-            return self.run_exact(ctx, item, &desired.name, out);
+            return self.apply_exact_bridge_config(ctx, item, &desired.name, out);
         }
 
         // A hook only adds, because other projects may share the bridge.
         let mut planned_change = None;
         if !sidecar::is_compose_hook()
-            && let Some(merged) = change::merge_if_options_differ(ctx, &desired)?
+            && let Some(merged) = change::fill_in_recorded_options_if_changing(ctx, &desired)?
             && let Some(planned) = change::reclaim_ips_and_plan_change(ctx, &merged)?
         {
             planned_change = Some((merged, planned));
@@ -179,13 +184,13 @@ impl BridgeAddArgs {
         // Record that a command uses the bridge. While a topology file is being applied, the
         // topology is recorded as the user instead.
         let bridge_name = SharedObjectName::Bridge(desired.name.clone());
-        claim_for_topology_or_command(ctx, &[bridge_name])?;
+        record_topology_or_command_as_user(ctx, &[bridge_name])?;
 
         print_add_outcome(&desired.name, &outcome, &differences, out);
         Ok(())
     }
 
-    fn run_exact(
+    fn apply_exact_bridge_config(
         &self,
         ctx: &Context,
         item: BridgeItem,
@@ -198,7 +203,7 @@ impl BridgeAddArgs {
         }
 
         let result = exact_request.apply(ctx)?;
-        claim_for_topology_or_command(ctx, &[SharedObjectName::Bridge(name.clone())])?;
+        record_topology_or_command_as_user(ctx, &[SharedObjectName::Bridge(name.clone())])?;
 
         let view = json!({ "name": name });
         exact_output::print_bridge_or_tunnel_outcome(&result, view, &format!("bridge {name}"), out);
@@ -220,7 +225,7 @@ impl BridgeAddArgs {
             options.vlan_protocol = options.vlan_protocol.or(recorded.vlans);
         }
 
-        Ok(BridgeItem { name, ..options.into_bridge_item(&self.name)? })
+        Ok(BridgeItem { name, ..options.into_validated_topology_bridge(&self.name)? })
     }
 }
 
@@ -234,7 +239,7 @@ fn print_add_outcome(
     if changes.is_empty() && differences.is_empty() {
         // `"made"` is the JSON key of the `created` flag. The text output says "created" or "there
         // already".
-        out.print_named_change("made", *created, "bridge", name.as_str());
+        out.print_change_status_by_kind_and_name("made", *created, "bridge", name.as_str());
         return;
     }
 

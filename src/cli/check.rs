@@ -70,7 +70,9 @@ impl RunCommand for CheckDriftCommand {
         if self.host {
             // Use a timeout: the boot waits for `check --host --repair`, and the network or the
             // store's members may not be up yet.
-            StoreAccessMode::restore_with_timeout(netpipe_context::records::STORE_TIMEOUT_AT_BOOT)
+            StoreAccessMode::restore_access_mode_with_timeout(
+                netpipe_context::records::STORE_TIMEOUT_AT_BOOT,
+            )
         } else {
             StoreAccessMode::RESTORE
         }
@@ -89,7 +91,7 @@ impl RunCommand for CheckDriftCommand {
 
         let mut outcomes = Vec::new();
         let result = self.check_until_containers_settle(ctx, scope, out, &mut outcomes);
-        outcomes.retain(|outcome| should_show(outcome, scope));
+        outcomes.retain(|outcome| should_list_object_in_check_output(outcome, scope));
         outcomes.sort_by_key(|outcome| display_rank(outcome.kind));
 
         if let Err(error) = result {
@@ -104,7 +106,9 @@ impl RunCommand for CheckDriftCommand {
 
         // What an ordinary user may not read is not drift.
         let mut lines = outcomes.iter().flat_map(|outcome| &outcome.diff.lines);
-        if let Some(line) = lines.find(|line| needs_root::is_denial_to_ordinary_user(line)) {
+        if let Some(line) =
+            lines.find(|line| needs_root::is_permission_error_of_non_root_user(line))
+        {
             return Err(Error::failed(line));
         }
 
@@ -112,7 +116,7 @@ impl RunCommand for CheckDriftCommand {
         self.warn_of_other_problems(ctx, scope, out);
 
         // The boot runs this before the network manager has finished, and the agent does the rest.
-        if self.host && self.repair && is_all_drift_awaited(&outcomes) {
+        if self.host && self.repair && is_all_drift_waiting_for_host_link_or_ip(&outcomes) {
             out.set_exit_status(1);
             return Ok(());
         }
@@ -148,8 +152,11 @@ impl CheckDriftCommand {
             let progress_bar = progress_bar.get_or_init(|| out.progress_bar(total, "checking"));
             progress_bar.set_position(position as u64);
         };
-        let check_ctx =
-            if self.inside { ctx.for_origin(RequestOrigin::CheckInside) } else { ctx.clone() };
+        let check_ctx = if self.inside {
+            ctx.clone_with_request_origin(RequestOrigin::CheckInside)
+        } else {
+            ctx.clone()
+        };
         let run_check = |outcomes: &mut _| {
             netpipe_reconcile::check_or_repair_scope(
                 &check_ctx,
@@ -161,7 +168,8 @@ impl CheckDriftCommand {
         };
 
         let mut result = run_check(outcomes);
-        let retry_timer = ctx.interrupt.retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
+        let retry_timer =
+            ctx.interrupt.new_interruptible_retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
         while result.is_ok() && should_retry(outcomes) && retry_timer.sleep_before_retry()? {
             result = run_check(outcomes);
         }
@@ -202,7 +210,7 @@ impl CheckDriftCommand {
         // An access list such as `--in '5432 from api'` may name a client that its tenant does not
         // have.
         if !self.host {
-            let warnings = access::unknown_client_warnings(ctx, target);
+            let warnings = access::find_unknown_access_list_name_warnings(ctx, target);
             for warning in warnings.iter().flatten() {
                 out.print_warning(&warning.text);
             }
@@ -301,7 +309,7 @@ fn has_unrepaired_drift(outcome: &ObjectReconcileOutcome) -> bool {
 }
 
 /// Returns whether drift remains, and all of it waits for a link or an address of the host.
-fn is_all_drift_awaited(outcomes: &[ObjectReconcileOutcome]) -> bool {
+fn is_all_drift_waiting_for_host_link_or_ip(outcomes: &[ObjectReconcileOutcome]) -> bool {
     let mut drifted = outcomes.iter().filter(|outcome| has_unrepaired_drift(outcome)).peekable();
     drifted.peek().is_some()
         && drifted.all(|outcome| {
@@ -350,7 +358,10 @@ fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
 /// - The container engines' files (`Devices`) and the records themselves: not listed.
 /// - Bridges, NAT and tenants' routers: listed, unless the user has asked about one target.
 /// - Everything else in the scope, such as attachments and tunnels: listed.
-fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> bool {
+fn should_list_object_in_check_output(
+    outcome: &ObjectReconcileOutcome,
+    scope: ReconcileScope<'_>,
+) -> bool {
     let is_requested = match outcome.kind {
         ObjectKind::Devices | ObjectKind::Records => false,
         ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router => {

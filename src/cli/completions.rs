@@ -210,11 +210,11 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
         ("netpipe", "from" | "to") => completion::list_trace_endpoints,
         ("netns", "name") => completion::list_netns_names_except_routers,
         ("tunnel" | "peer", "name") => completion::list_tunnels,
-        (_, "nic" | "dev" | "ports") => completion::list_host_interfaces,
+        (_, "nic" | "dev" | "ports") => completion::list_non_bridge_non_netpipe_links,
         (_, "bridge") | ("bridge", "name") => completion::list_bridges,
         (_, "network") | ("network", "name") => completion::list_networks,
         (_, "ifname") => completion::list_attached_ifnames,
-        ("host", "name") => completion::list_hosts,
+        ("host", "name") => completion::list_host_names_in_store,
         ("service", "name") => completion::list_services,
         // The name in `netpipe dns NAME`.
         ("netpipe", "name") => list_dns_names,
@@ -230,7 +230,7 @@ fn list_dns_names(ctx: &Context) -> Vec<String> {
     let names = tables
         .iter()
         .flat_map(NameTablesByTenant::all_name_tables)
-        .flat_map(netpipe_dns::NameTable::all_records)
+        .flat_map(netpipe_dns::NameTable::list_answerable_name_records)
         .map(|record| record.name.clone());
     BTreeSet::from_iter(names).into_iter().collect()
 }
@@ -247,7 +247,7 @@ fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
         "net:" => completion::list_networks,
         "veth:" => completion::list_container_and_netns_names,
         "bridge:" | "ovs:" => completion::list_bridges,
-        _ => completion::list_host_interfaces,
+        _ => completion::list_non_bridge_non_netpipe_links,
     };
 
     read_names_from_store(list_names)

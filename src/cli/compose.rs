@@ -224,8 +224,10 @@ fn run_up(
     caller::require_host_network(ctx)?;
     let mut messages = if caller::is_dry_run() {
         let preview = preview()?;
-        let mut messages = ProviderMessage::describe_each("would drop", preview.dropped_options);
-        messages.extend(ProviderMessage::describe_each("would run", preview.commands));
+        let mut messages =
+            ProviderMessage::build_info_message_per_item("would drop", preview.dropped_options);
+        messages
+            .extend(ProviderMessage::build_info_message_per_item("would run", preview.commands));
         messages
     } else {
         bring_up_service(ctx, project, service, &request)?
@@ -255,7 +257,7 @@ fn run_down(
     }
 
     let messages = if caller::is_dry_run() {
-        ProviderMessage::describe_each("would run", list_commands()?)
+        ProviderMessage::build_info_message_per_item("would run", list_commands()?)
     } else {
         provider::handle_down(ctx, project, &args.service)?
     };

@@ -61,7 +61,7 @@ impl RunCommand for DeniedTrafficCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let target = self.target.map(TargetArg::into_target_as_container);
+        let target = self.target.map(TargetArg::into_target_with_host_as_container_name);
         let deny_logs = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
         let target = target.as_ref();
         let rows = deny_logs.build_denied_rows(target);
@@ -79,7 +79,7 @@ impl RunCommand for DeniedTrafficCommand {
         }
 
         if self.suggest {
-            print_suggestions(&deny_logs, target, out);
+            print_access_list_suggestions(&deny_logs, target, out);
             return Ok(());
         }
 
@@ -93,7 +93,11 @@ impl RunCommand for DeniedTrafficCommand {
     }
 }
 
-fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out: &ConsolePrinter) {
+fn print_access_list_suggestions(
+    deny_logs: &CollectedDenyLogs,
+    target: Option<&Target>,
+    out: &ConsolePrinter,
+) {
     let suggestions = deny_logs.suggest_access_lists(target);
     // A suggestion with `is_repeated` only restates a service's current access lists, so leave it
     // out of the JSON. The YAML keeps it, because an override file without it would drop those
@@ -185,11 +189,13 @@ fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<Stri
     }
 
     let mut lines = Vec::new();
-    for document in suggestions.chunk_by(|a, b| document_title(a) == document_title(b)) {
+    for document in suggestions.chunk_by(|a, b| {
+        format_yaml_document_title_comment(a) == format_yaml_document_title_comment(b)
+    }) {
         if !lines.is_empty() {
             lines.push("---".to_owned());
         }
-        lines.push(document_title(&document[0]));
+        lines.push(format_yaml_document_title_comment(&document[0]));
         lines.push("services:".into());
 
         // A service in several tenants has the same suggestion for each, so print only the first.
@@ -202,7 +208,7 @@ fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<Stri
 
 /// Returns the comment that starts a suggestion's YAML document. Suggestions with the same title
 /// share a document.
-fn document_title(suggestion: &AccessListSuggestion) -> String {
+fn format_yaml_document_title_comment(suggestion: &AccessListSuggestion) -> String {
     match &suggestion.project {
         Some(project) => format!("# project {project}"),
         None => format!("# tenant {}", suggestion.tenant),

@@ -139,7 +139,7 @@ impl DetachCommand {
 
         // Any bare word parses as a target. If the word names neither a container nor a target with
         // attachments, try it as a search term.
-        if let Some(term) = ctx.unknown_target_as_listed_name(&target)?
+        if let Some(term) = ctx.unknown_target_to_search_term(&target)?
             && let Some(scope) = self.select_by_search_term(ctx, &term)?
         {
             return Ok(scope);
@@ -190,8 +190,8 @@ fn print_outcome(target: &str, outcome: &DetachOutcome, out: &ConsolePrinter) {
     for record in &outcome.removed {
         let target = &record.owner.target;
         let ifname = &record.owner.ifname;
-        let link = record.link_label();
-        let freed = comma_list_or_dash(record.all_addresses());
+        let link = record.link_name_for_display();
+        let freed = comma_list_or_dash(record.addresses_of_both_link_ends());
         let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
         out.print_line(&line);
     }

@@ -158,7 +158,12 @@ impl RunCommand for DirectRouteCommand {
                 let removed = direct_route::delete_route_to_host_subnet(ctx, subnet)?;
                 sync_nat_with_host_routing(ctx);
                 let description = format!("direct route {subnet}");
-                out.print_change("removed", removed, json!({ "subnet": subnet }), &description);
+                out.print_created_or_removed_status(
+                    "removed",
+                    removed,
+                    json!({ "subnet": subnet }),
+                    &description,
+                );
             }
             Self::List => {
                 let records = direct_route::list_records(ctx)?;
@@ -215,7 +220,12 @@ impl DirectRouteAddArgs {
         let via = record.via;
         let dev = &record.dev;
         let description = format!("direct route {subnet} via {via} dev {dev}");
-        out.print_change("made", created, json!(DirectRouteView::from(&record)), &description);
+        out.print_created_or_removed_status(
+            "made",
+            created,
+            json!(DirectRouteView::from(&record)),
+            &description,
+        );
         Ok(())
     }
 }

@@ -130,7 +130,7 @@ impl ListDnsRecordsCommand {
         table: &'n NameTable,
     ) -> Vec<&'n NameRecord> {
         let Some(name) = &self.name else {
-            return table.all_records().collect();
+            return table.list_answerable_name_records().collect();
         };
         // A real query prefers the records in its client's subnet, but this command has no client.
         let client_subnet = None;

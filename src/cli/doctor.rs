@@ -48,8 +48,8 @@ impl DoctorCommand {
             out.print_line(&format!("`netpipe doctor --all` shows {hidden_count} more checks"));
         }
 
-        let failed = list_relevant_checks(&findings, FindingStatus::Bad);
-        let warnings = list_relevant_checks(&findings, FindingStatus::Warn);
+        let failed = list_relevant_check_names_with_status(&findings, FindingStatus::Bad);
+        let warnings = list_relevant_check_names_with_status(&findings, FindingStatus::Warn);
         let (colour, verdict) = format_overall_verdict(failed.len(), warnings.len());
         out.print_line(&format!("verdict: {}", out.colourize(colour, &verdict)));
 
@@ -60,7 +60,7 @@ impl DoctorCommand {
     }
 }
 
-fn list_relevant_checks(findings: &[Finding], status: FindingStatus) -> Vec<&str> {
+fn list_relevant_check_names_with_status(findings: &[Finding], status: FindingStatus) -> Vec<&str> {
     findings
         .iter()
         .filter(|finding| finding.status == status && finding.matters)

@@ -79,7 +79,7 @@ impl DrainArgs {
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
-        self.wait_and_report(ctx, host, record_changed, &impact, out)
+        self.wait_for_drain_and_print_result(ctx, host, record_changed, &impact, out)
     }
 
     fn wait_options(&self) -> DrainWaitOptions<'static> {
@@ -97,7 +97,7 @@ impl DrainArgs {
     /// left. Fails if any remain or they cannot be counted.
     ///
     /// `record_changed` says whether this command changed the drain record.
-    fn wait_and_report(
+    fn wait_for_drain_and_print_result(
         &self,
         ctx: &Context,
         host: &str,
@@ -114,7 +114,7 @@ impl DrainArgs {
 
         let mut closed_count = 0;
         // With `--close`, also close connections if they could not be counted.
-        if self.close && !is_confirmed_empty(&open_connections) {
+        if self.close && !has_zero_connections_confirmed(&open_connections) {
             let (count, still_open) =
                 close_connections_on_drained_host(ctx, host, &impact.awaited).map_err(add_hint)?;
             print_closed_count(count);
@@ -125,7 +125,7 @@ impl DrainArgs {
         let mut view = drain_result_to_json(host, record_changed, impact, &open_connections);
         view["closed"] = closed_count.into();
         out.print_json(&view);
-        if !is_confirmed_empty(&open_connections) {
+        if !has_zero_connections_confirmed(&open_connections) {
             return Err(self.unfinished_drain_error(ctx, host, &open_connections));
         }
 
@@ -164,7 +164,7 @@ impl DrainArgs {
     }
 }
 
-fn is_confirmed_empty(remaining: &ConnectionsLeftOnDrainedHost) -> bool {
+fn has_zero_connections_confirmed(remaining: &ConnectionsLeftOnDrainedHost) -> bool {
     remaining.count() == Some(0)
 }
 
@@ -174,7 +174,7 @@ fn print_closed_count(closed_count: usize) {
 }
 
 fn format_undo_command(host: &str) -> String {
-    command!("netpipe host drain").operand_with_options(host, &command!("--undo")).into()
+    command!("netpipe host drain").append_operand_with_options(host, &command!("--undo")).into()
 }
 
 /// Returns the hint for a command that fails after it has recorded the drain.
@@ -289,7 +289,7 @@ fn drain_for_shutdown(
     // Record the current boot ID with the drain, so that the drain ends when the host reboots.
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
-    if !is_confirmed_empty(&remaining) {
+    if !has_zero_connections_confirmed(&remaining) {
         out.print_warning(&format!("the shutdown continues, although {}", remaining.describe()));
     }
 

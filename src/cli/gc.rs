@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::RunCommand;
-use netpipe_attach::name_claims::release::{UnusedNameReason, find_unused_names};
+use netpipe_attach::name_claims::release::{UnusedNameClaimReason, find_unused_names};
 use netpipe_attach::{detach, name_claims};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
@@ -96,7 +96,7 @@ impl GcCommand {
         if let Err(error) = release_names_of_removed_containers(ctx, report) {
             report.errors.push(error);
         }
-        match provider::undo_killed_edits(ctx) {
+        match provider::roll_back_interrupted_service_edits(ctx) {
             Ok(services) => report.actions.extend(
                 services
                     .iter()
@@ -123,7 +123,7 @@ impl GcCommand {
 
 fn release_names_of_removed_containers(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     for unused in find_unused_names(ctx, &name_claims::list_default_engine_sockets(ctx))? {
-        if unused.reason == UnusedNameReason::Removed {
+        if unused.reason == UnusedNameClaimReason::Removed {
             unused.release(ctx)?;
             let name = netpipe_spec::escape_and_truncate(&unused.name);
             let action = format!("released the name {name} in {}", unused.network);

@@ -64,13 +64,13 @@ fn with_subcommand_layout(command: Command) -> Command {
     let command = command.mut_args(|arg| {
         match find_option_heading(&name, arg.get_long().unwrap_or_default()) {
             Some(heading) => arg.help_heading(heading),
-            None => abbreviate_store_option(arg),
+            None => shorten_or_hide_kv_option_help(arg),
         }
     });
     move_examples_before_options(command).mut_subcommands(with_subcommand_layout)
 }
 
-fn abbreviate_store_option(arg: clap::Arg) -> clap::Arg {
+fn shorten_or_hide_kv_option_help(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
         "kv" => arg
             .help("Keep records in a shared store: see `netpipe help store`")

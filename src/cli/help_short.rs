@@ -48,7 +48,7 @@ fn shorten_command(command: Command, parent_path: &str, root_options: &[clap::Id
     });
 
     if let Some(examples) = command.get_before_long_help().map(ToString::to_string) {
-        command = command.before_help(take_first_examples(&examples));
+        command = command.before_help(extract_first_help_examples(&examples));
     }
     command
         .after_help(format!(
@@ -60,7 +60,7 @@ fn shorten_command(command: Command, parent_path: &str, root_options: &[clap::Id
 
 /// Returns the heading and the first examples of the section "Examples". An example may start with
 /// a comment, and a backslash continues it on the next line.
-fn take_first_examples(section: &str) -> String {
+fn extract_first_help_examples(section: &str) -> String {
     let mut lines = Vec::new();
     let mut example_count = 0;
     for line in section.lines() {
@@ -81,7 +81,7 @@ fn take_first_examples(section: &str) -> String {
 mod tests {
     use clap::Command;
 
-    use super::{COMMON_OPTIONS, take_first_examples, with_short_help};
+    use super::{COMMON_OPTIONS, extract_first_help_examples, with_short_help};
     use crate::cli::build_clap_command;
     use crate::cli::help::{rerender_help_or_usage_error, with_help_layout};
     use crate::cli::help_overview::TOP_LEVEL_HELP;
@@ -157,6 +157,6 @@ mod tests {
     fn an_example_keeps_its_comment_and_its_continuation() {
         let first_two = "Examples:\n  # why\n  one\n  two \\\n    more";
         let section = format!("{first_two}\n  # why\n  three");
-        assert_eq!(take_first_examples(&section), first_two);
+        assert_eq!(extract_first_help_examples(&section), first_two);
     }
 }

@@ -134,7 +134,7 @@ fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>)
     }
 
     if removal.host_exists && !request.dry_run {
-        registry.announce_departure(request.host)?;
+        registry.record_addresses_of_departing_host(request.host)?;
         registry.delete_host_records(request.host, &removal.records)?;
     }
     removal.print_text_report(out);
@@ -200,11 +200,11 @@ impl<'a> HostRemoval<'a> {
         // finished.
         let is_forced_in_fabric = request.force && ctx.membership.is_some();
         let allow_running = status.is_revoked || is_forced_in_fabric;
-        // `records_of_stopped_host` fails if the host's agent is running.
+        // `list_records_if_host_is_stopped` fails if the host's agent is running.
         let records = if allow_running {
             registry.records_of_other_host(host)?
         } else {
-            registry.records_of_stopped_host(host)?
+            registry.list_records_if_host_is_stopped(host)?
         };
 
         // With `--force` in a fabric, reject an unknown name: a mistake must not look like success.
@@ -331,7 +331,7 @@ fn rotate_exposed_ca_if_forced(
     let error_prefix =
         format!("`{}` is removed, but it still has the key of the CA", escape_and_truncate(host));
     let rotated = admin
-        .rotate_ca_if_exposed_to(ctx, host)
+        .rotate_ca_if_removed_host_has_key(ctx, host)
         .map_err(|error| error.with_prefix(&error_prefix))?;
     Ok(rotated
         .map(|rotated| crate::cli::fabric::credentials::print_ca_rotation(out, &rotated))

@@ -148,7 +148,7 @@ pub(super) fn read_allocated_ips_with_owners(
 ) -> Result<Vec<AllocatedAddress>> {
     let mut allocations = read_allocations(ctx, network)?;
     let registry = ctx.registry()?;
-    let veth_owners = registry.list_veth_owners()?;
+    let veth_owners = registry.list_veth_pair_attachment_ids()?;
 
     for AllocatedAddress { ip, record, .. } in &mut allocations {
         let Some(owner) = &record.owner else {
@@ -200,7 +200,7 @@ pub(super) fn find_address_owner(
 
     let gateway_network = ctx
         .registry()?
-        .readable_networks()?
+        .list_decodable_networks()?
         .into_iter()
         .find(|(_, spec)| spec.gateways.contains(&ip));
     Ok(gateway_network.map(|(name, _)| (name, "the network's gateway".to_owned())))

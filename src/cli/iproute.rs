@@ -38,7 +38,7 @@ pub(super) fn run_iproute_command(
 
     let mut status = ExitStatus::default();
     run_and_print_warnings(ctx.clone(), out, |ctx| {
-        status = iproute::run_and_record_edits(ctx, target, command)?;
+        status = iproute::run_ip_or_tc_and_record_edits(ctx, target, command)?;
         Ok(())
     })?;
     match status.code() {
@@ -114,7 +114,7 @@ macro_rules! define_passthrough_command {
                     $command_prefix.split(' ').map(Into::into).collect();
                 command.extend(self.arguments);
                 let target = ctx.resolve_compose_service(&self.target)?;
-                let target = netns_exec::resolve_target_of_program(ctx, &target)?;
+                let target = netns_exec::resolve_exec_target(ctx, &target)?;
                 run_iproute_command(ctx, out, &target, &command)?;
                 if let Some(warning) = describe_temporary_change(&command) {
                     out.print_warning(&warning);

@@ -70,7 +70,7 @@ impl ListAttachmentsCommand {
 
     /// Lists `records`, the attachments that have the TARGET argument as an alias. Attachments on
     /// other hosts are listed only with `--all-hosts`; otherwise a warning names those hosts.
-    fn list_alias_matches(
+    fn list_attachments_matching_alias(
         &self,
         ctx: &Context,
         records: Vec<AttachmentRecord>,
@@ -114,10 +114,12 @@ impl ListAttachmentsCommand {
         // alias.
         let alias_matches = match &self.target {
             None | Some(TargetArg::HostWord) => Vec::new(),
-            Some(arg) => ctx.find_by_alias_if_no_target(&arg.clone().into_target_as_container())?,
+            Some(arg) => ctx.find_by_alias_if_no_target(
+                &arg.clone().into_target_with_host_as_container_name(),
+            )?,
         };
         if !alias_matches.is_empty() {
-            return self.list_alias_matches(ctx, alias_matches);
+            return self.list_attachments_matching_alias(ctx, alias_matches);
         }
 
         let mut attachments = if self.all_hosts {
@@ -231,7 +233,7 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], local_host: &str) -> Vec<&'stati
 
     // The columns that tell nothing new are hidden first: those that repeat `NETWORK` in every row,
     // and those in which no row shows a fault.
-    if rows.iter().all(|row| link_repeats_network(row.record)) {
+    if rows.iter().all(|row| is_link_column_same_as_network(row.record)) {
         columns.push("LINK");
     }
     if rows.iter().all(|row| !row.record.is_unfinished()) {
@@ -244,7 +246,7 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], local_host: &str) -> Vec<&'stati
     {
         columns.push("KERNEL");
     }
-    if rows.iter().all(|row| tenant_repeats_network(row.record)) {
+    if rows.iter().all(|row| is_tenant_column_same_as_network(row.record)) {
         columns.push("TENANT");
     }
 
@@ -253,12 +255,13 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], local_host: &str) -> Vec<&'stati
     columns
 }
 
-fn link_repeats_network(record: &AttachmentRecord) -> bool {
+fn is_link_column_same_as_network(record: &AttachmentRecord) -> bool {
     // The link of a routed attachment is shown as `net:NETWORK`.
-    record.kind == LinkKind::Routed || record.link_label() == comma_list_or_dash(&record.network)
+    record.kind == LinkKind::Routed
+        || record.link_name_for_display() == comma_list_or_dash(&record.network)
 }
 
-fn tenant_repeats_network(record: &AttachmentRecord) -> bool {
+fn is_tenant_column_same_as_network(record: &AttachmentRecord) -> bool {
     comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
 }
 
@@ -287,7 +290,7 @@ fn format_attachment_row(
     vec![
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),
-        record.link_label(),
+        record.link_name_for_display(),
         comma_list_or_dash(addresses),
         comma_list_or_dash(&record.network),
         state,

@@ -182,7 +182,7 @@ fn run_host_command(mut cli: Cli, out: &ConsolePrinter) -> Result<()> {
     // have to switch to the host's.
     sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
     // With --verbose, the error names the file or the call that was refused.
-    if cli.command.is_for_any_user() || cli.global.verbose > 0 {
+    if cli.command.works_without_root() || cli.global.verbose > 0 {
         return cli.command.dispatch(&cli.global, out);
     }
 
@@ -492,7 +492,7 @@ define_subcommands! {
 impl Command {
     /// Returns whether the subcommand is meant to work without root, so that a refusal concerns a
     /// file that the user has named.
-    fn is_for_any_user(&self) -> bool {
+    fn works_without_root(&self) -> bool {
         match self {
             Self::Wait(_) | Self::Completions(_) | Self::Man(_) => true,
             #[cfg(feature = "etcd")]
@@ -539,19 +539,20 @@ impl Command {
         }
 
         let ctx = global.build_context(self.store_access(), interrupt)?;
-        let outcome = self.run_outside_hook(&ctx, out);
-        ctx.finish_request(&|warning| out.print_warning(warning), outcome)
+        let outcome = self.run_outside_compose_hook(&ctx, out);
+        ctx.refresh_local_copy_and_print_warnings(&|warning| out.print_warning(warning), outcome)
     }
 
-    fn run_outside_hook(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+    fn run_outside_compose_hook(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let request = self.requested_objects(ctx);
-        let may_undo_hooks = sidecar::may_undo_hooks(&self);
+        let may_undo_hooks = sidecar::may_command_remove_hook_objects(&self);
         self.run(ctx, out)?;
 
         // Objects that were requested outside a Compose hook must survive the hooks' cleanup.
         if let Some(request) = request {
             hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())?;
-        } else if may_undo_hooks && let Err(error) = hooks::forget_removed_leftovers(ctx) {
+        } else if may_undo_hooks && let Err(error) = hooks::forget_hooks_whose_objects_are_gone(ctx)
+        {
             ctx.warn(format!("cannot update the records of Compose hooks: {error}"));
         }
         Ok(())

@@ -32,7 +32,7 @@ const FOREIGN_VARIABLES: [&str; 4] =
 /// command would report an empty host.
 pub(super) fn require_readable_state_dir(state_dir: &Path) -> Result<()> {
     match state_dir.join(STORE_FILE_NAME).try_exists() {
-        Err(error) if is_denial_to_ordinary_user(&error.to_string()) => {
+        Err(error) if is_permission_error_of_non_root_user(&error.to_string()) => {
             Err(build_needs_root_error())
         }
         _ => Ok(()),
@@ -48,7 +48,7 @@ fn build_needs_root_error() -> Error {
 pub(super) fn replace_permission_error(error: Error) -> Error {
     let text = format!("{error}\n{}", error.hints().join("\n"));
     // Other exit codes, such as that of a program that `exec` may not run, have other remedies.
-    if error.exit_code() != 1 || !is_denial_to_ordinary_user(&text) {
+    if error.exit_code() != 1 || !is_permission_error_of_non_root_user(&text) {
         return error;
     }
 
@@ -66,7 +66,7 @@ pub(super) fn replace_permission_error(error: Error) -> Error {
 
 /// Returns whether `text` reports missing privileges, and this process has none. A process that
 /// was given some capabilities needs to learn which one is missing.
-pub(super) fn is_denial_to_ordinary_user(text: &str) -> bool {
+pub(super) fn is_permission_error_of_non_root_user(text: &str) -> bool {
     DENIAL_PHRASES.iter().any(|phrase| text.contains(phrase))
         && capability::require_root().is_err()
         && capability::read_effective_set().is_ok_and(|set| !set.contains(&Capability::NetAdmin))

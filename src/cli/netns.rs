@@ -61,11 +61,11 @@ impl RunCommand for NetnsCommand {
         match self {
             Self::Add(NetnsNameArg { name }) => {
                 netns::add(ctx, &name)?;
-                out.print_named_change("made", true, "netns", &name);
+                out.print_change_status_by_kind_and_name("made", true, "netns", &name);
             }
             Self::Del(NetnsNameArg { name }) => {
                 netns::delete(ctx, &name)?;
-                out.print_named_change("removed", true, "netns", &name);
+                out.print_change_status_by_kind_and_name("removed", true, "netns", &name);
             }
             Self::List => {
                 let namespaces = netns::list(ctx)?;

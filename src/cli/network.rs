@@ -19,10 +19,10 @@ use netpipe_plugins::docker::network_removal::{RemovedObject, refuse_if_made_by_
 use netpipe_spec::guard::Guard;
 use netpipe_spec::{
     CarriedBy, IfName, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
-    comma_list_or_dash, has_ovs_prefix, join_with_commas,
+    comma_list_or_dash, join_with_commas, name_starts_with_ovs,
 };
 use netpipe_tenants::ipam::network;
-use netpipe_tenants::object_claims::{SharedObjectName, claim_for_topology_or_command};
+use netpipe_tenants::object_claims::{SharedObjectName, record_topology_or_command_as_user};
 use netpipe_tenants::{exit, firewall_check};
 use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactObjectRequest};
 use netpipe_topology::hooks::HostObjectRequest;
@@ -185,7 +185,7 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
     // lost. Removing the network would cut off such a stray link.
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
-    recover::remove_abandoned_members(ctx, is_being_removed)?;
+    recover::remove_attachments_of_gone_targets(ctx, is_being_removed)?;
 
     let had_link = matches!(network::find(ctx, name), Ok(Some(spec)) if spec.has_link());
     let removed = network::delete(ctx, name)?;
@@ -193,7 +193,7 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
         mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(name));
     }
 
-    out.print_named_change("removed", removed, "network", name.as_str());
+    out.print_change_status_by_kind_and_name("removed", removed, "network", name.as_str());
     Ok(())
 }
 
@@ -202,21 +202,25 @@ impl NetworkAddArgs {
         let mut request = self.to_request(ctx)?;
         let auto_vlan = request.auto_vlan;
         let names_only_guards = request != NetworkRequest::default()
-            && request.spec.without_guards() == NetworkSpec::default();
-        let names_guard =
-            request.spec.list_guards().next().is_some() || !request.removed_guards.is_empty();
+            && request.spec.without_security_guard_options() == NetworkSpec::default();
+        let names_guard = request.spec.list_security_guards_that_are_set().next().is_some()
+            || !request.removed_guards.is_empty();
 
-        of_network::store_awaited_reports(ctx)?;
+        of_network::store_bridge_origin_in_waiting_networks(ctx)?;
         let existing = network::find(ctx, &self.name)?;
         if let Some(existing) = &existing
             && !self.exact
         {
             request.keep_bridge_and_tenant_of(existing);
-            self.note_missing_tenant(&request);
+            self.warn_if_existing_network_lacks_tenant(&request);
             self.reject_network_of_other_tenant(&request, existing)?;
             // Other projects may share the network, so a hook changes only its guards and IPv6.
             request.is_partial = !sidecar::is_compose_hook()
-                || request.spec.merged_over(existing).without_guards() == existing.without_guards();
+                || request
+                    .spec
+                    .with_omitted_options_from_recorded(existing)
+                    .without_security_guard_options()
+                    == existing.without_security_guard_options();
         }
         if !request.is_partial && !request.implies_tenant {
             request.spec.tenant = self.effective_tenant()?;
@@ -247,8 +251,9 @@ impl NetworkAddArgs {
         let record = ctx.registry()?.network_record(&self.name)?;
         let is_from_docker = record.is_some_and(|record| record.is_declared_by_docker());
         let stored_spec = network::find(ctx, &self.name)?;
-        let changes_only_guards = existing.as_ref().map(NetworkSpec::without_guards)
-            == stored_spec.as_ref().map(NetworkSpec::without_guards);
+        let changes_only_guards =
+            existing.as_ref().map(NetworkSpec::without_security_guard_options)
+                == stored_spec.as_ref().map(NetworkSpec::without_security_guard_options);
 
         // Guarding a topology's or a project's network does not take it from them. Docker's is taken,
         // because Docker would create it again without the guard.
@@ -256,7 +261,7 @@ impl NetworkAddArgs {
         let claims = !only_guards || self.exact || is_from_docker || sidecar::is_compose_hook();
         if claims && outcome.action != Some(ChangeAction::Add) {
             let network_name = SharedObjectName::Network(self.name.clone());
-            claim_for_topology_or_command(ctx, &[network_name])?;
+            record_topology_or_command_as_user(ctx, &[network_name])?;
         }
 
         let is_managed = stored_spec.as_ref().is_some_and(NetworkSpec::is_managed);
@@ -335,7 +340,7 @@ impl NetworkAddArgs {
     }
 
     /// Points out that an existing network lacks the tenant that a new one would get.
-    fn note_missing_tenant(&self, request: &NetworkRequest) {
+    fn warn_if_existing_network_lacks_tenant(&self, request: &NetworkRequest) {
         if let Some(bridge) = &request.spec.bridge
             && request.implies_tenant
             && request.spec.tenant.is_none()
@@ -418,7 +423,7 @@ impl NetworkAddArgs {
 /// `attach` would create it as a bridge.
 fn is_named_after_link(name: &str) -> bool {
     name.starts_with("br")
-        || name.parse::<IfName>().is_ok_and(|ifname| has_ovs_prefix(&ifname))
+        || name.parse::<IfName>().is_ok_and(|ifname| name_starts_with_ovs(&ifname))
         || std::path::Path::new("/sys/class/net").join(name).exists()
 }
 
@@ -434,7 +439,7 @@ fn describe_settings(spec: &NetworkSpec) -> String {
         parts.push(format!(", {subnet}"));
     }
     if let Some(carrier) = spec.carried_by {
-        parts.push(format!(", carried by {}", describe_carrier(carrier)));
+        parts.push(format!(", carried by {}", describe_fabric_or_trunk(carrier)));
     }
     for router in &spec.default_route_via {
         parts.push(format!(" --default-route={router}"));
@@ -448,7 +453,7 @@ fn describe_settings(spec: &NetworkSpec) -> String {
     parts.concat()
 }
 
-fn describe_carrier(carrier: CarriedBy) -> &'static str {
+fn describe_fabric_or_trunk(carrier: CarriedBy) -> &'static str {
     match carrier {
         CarriedBy::Fabric => "the fabric",
         CarriedBy::Trunk => "a trunk",
@@ -497,7 +502,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
     if view.spec.port_security {
         out.print_field("security", "port security by default");
     }
-    for (key, text) in view.spec.default_access_lists().text_by_direction() {
+    for (key, text) in view.spec.default_access_lists().format_access_list_per_direction() {
         if let Some(text) = text {
             out.print_field(key, text);
         }

@@ -144,7 +144,7 @@ impl AttachmentDetailsLookup {
         mut records: impl Iterator<Item = &'r AttachmentRecord> + Clone,
     ) -> Result<Self> {
         let mut networks = if records.clone().any(|record| record.tenant.is_some()) {
-            ctx.registry()?.readable_networks()?
+            ctx.registry()?.list_decodable_networks()?
         } else {
             Vec::new()
         };
@@ -167,8 +167,8 @@ impl AttachmentDetailsLookup {
     /// Returns the direction and text of each default access list that an attachment inherits from
     /// its network.
     pub fn inherited_access_lists(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
-        let defaults = self.network_access_lists(record).text_by_direction();
-        let overrides = record.own_access_lists().text_by_direction();
+        let defaults = self.network_access_lists(record).format_access_list_per_direction();
+        let overrides = record.own_access_lists().format_access_list_per_direction();
 
         let mut inherited = Vec::new();
         for ((direction, default_list), (_, own_list)) in defaults.into_iter().zip(overrides) {

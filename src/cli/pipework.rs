@@ -146,9 +146,10 @@ fn run_in_guest_netns(
     out: &ConsolePrinter,
     command: &GuestIprouteCommand,
 ) -> Result<()> {
-    let guest = pipework::with_container_or_cgroup(ctx, &command.guest, |guest, _| {
-        netns_exec::resolve_target_of_program(ctx, guest)
-    })?;
+    let guest =
+        pipework::run_on_guest_found_by_engine_or_cgroup(ctx, &command.guest, |guest, _| {
+            netns_exec::resolve_exec_target(ctx, guest)
+        })?;
     super::iproute::run_iproute_command(ctx, out, &guest, &command.command)
 }
 
@@ -166,17 +167,19 @@ fn attach_guest(
     let guest = resolved.request.target.clone();
     let mut request = resolved.request;
     if dry_run {
-        let commands = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
-            request.target.clone_from(guest);
-            attach::dry_run_attach(ctx, &request, wait)
-        });
+        let commands =
+            pipework::run_on_guest_found_by_engine_or_cgroup(ctx, &guest, |guest, wait| {
+                request.target.clone_from(guest);
+                attach::dry_run_attach(ctx, &request, wait)
+            });
         return out.print_dry_run_commands(commands);
     }
 
-    let outcome: AttachOutcome = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
-        request.target.clone_from(guest);
-        attach::attach_target(ctx, &request, wait)
-    })?;
+    let outcome: AttachOutcome =
+        pipework::run_on_guest_found_by_engine_or_cgroup(ctx, &guest, |guest, wait| {
+            request.target.clone_from(guest);
+            attach::attach_target(ctx, &request, wait)
+        })?;
     for warning in &outcome.warnings {
         out.print_warning(warning);
     }

@@ -91,7 +91,7 @@ define_json_view! {
         forwarding: bool = port.link.port_state == Some(BR_STATE_FORWARDING),
         owner: Option<&'static str> = match record {
             Some(_) => Some("netpipe"),
-            None => port.is_attachment().then_some("attachment"),
+            None => port.port_has_netpipe_owner_mark().then_some("attachment"),
         },
         /// The addresses that `--take-address` moved from this port to the bridge.
         taken: Vec<IpNetwork> = addresses_moved_to_bridge(record.and_then(|record| record.moved.as_ref())),
@@ -115,7 +115,7 @@ impl BridgePortCommand {
 
     /// Returns the port that `bridge port add` requests. Returns `None` for the other subcommands,
     /// or if the names cannot be resolved.
-    pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObjectId> {
+    pub fn requested_bridge_port_id(&self, ctx: &Context) -> Option<HookHostObjectId> {
         let Self::Add(BridgePortAddArgs { place: names, .. }) = self else {
             return None;
         };
@@ -134,10 +134,10 @@ impl BridgePortCommand {
                 }
 
                 let removed = port::delete(ctx, &bridge, &nic)?;
-                netpipe_tenants::sync_routers_with_bridge_ports(ctx, &bridge);
+                netpipe_tenants::sync_routers_needed_by_bridge_vlans(ctx, &bridge);
                 netpipe_tenants::sync_nat_with_host_routing(ctx);
                 let description = format!("port {nic} of {bridge}");
-                out.print_change(
+                out.print_created_or_removed_status(
                     "removed",
                     removed,
                     json!({ "bridge": bridge, "name": nic }),
@@ -187,7 +187,12 @@ impl BridgePortAddArgs {
             "bridge": bridge, "name": nic, "taken": moved_addresses,
             "routes": routes, "confirmed": added.confirmed_gateways,
         });
-        out.print_change("made", added.created, view, &format!("port {nic} of {bridge}"));
+        out.print_created_or_removed_status(
+            "made",
+            added.created,
+            view,
+            &format!("port {nic} of {bridge}"),
+        );
 
         if added.created && !moved_addresses.is_empty() {
             out.print_field("taken", comma_list_or_dash(&moved_addresses));

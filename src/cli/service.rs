@@ -100,7 +100,7 @@ fn fetch_connection_counts_and_ports(
                 .into(),
         );
     }
-    services.fetch_host_reports(ctx)?;
+    services.fetch_connections_and_port_conflicts(ctx)?;
     Ok(services.all)
 }
 

@@ -16,7 +16,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ShellHelpFiles};
+use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ManPageAndCompletionFiles};
 use netpipe_host::setup::{
     self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
     runc_wrapper, systemd,
@@ -129,9 +129,9 @@ impl SetupCommand {
         self.print_file_changes(&plan.steps, &man_steps, out);
         self.converge_if_store_moved(&plan, out);
         if !global.remote.kv.is_empty() && plan.count_moving_records().is_none() && !self.dry_run {
-            close_store_to_containers(&plan.ctx, out);
+            update_nat_rules_blocking_store_access(&plan.ctx, out);
         }
-        print_units("running", &started_units, out);
+        print_started_or_stopped_units("running", &started_units, out);
         self.print_advice_after_install(&plan, paths, out);
         Ok(())
     }
@@ -146,23 +146,25 @@ impl SetupCommand {
         // netpipe mirrors its networks as Docker networks, which Docker can remove only while the
         // agent runs. Remove the unused ones first. Until `_mirroring_suspension` is dropped, the
         // agent does not recreate them.
-        let _mirroring_suspension = if self.manages_units(paths) && systemd::is_init_system() {
+        let _mirroring_suspension = if self.should_start_or_stop_systemd_units(paths)
+            && systemd::is_init_system()
+        {
             // This preliminary plan is built only to get its `Context`.
             let preliminary_plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;
             // Ignore Docker's errors here: they must not prevent the undo, which reports the
             // networks that remain.
-            mirrored_network::suspend_and_remove_unused(&preliminary_plan.ctx).ok()
+            mirrored_network::suspend_mirroring_and_remove_unused(&preliminary_plan.ctx).ok()
         } else {
             None
         };
 
         let plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;
-        warn_if_engine_dns_returns(&plan.ctx, out);
+        warn_if_undo_unblocks_engine_dns(&plan.ctx, out);
         let stopped_units = self.apply_plan(&plan, paths, out)?;
         let man_steps = remove_man_files(paths, self.dry_run, out);
 
         self.print_file_changes(&plan.steps, &man_steps, out);
-        print_units("stopped", &stopped_units, out);
+        print_started_or_stopped_units("stopped", &stopped_units, out);
         if !self.dry_run {
             print_next_steps(out, &plan.steps);
         }
@@ -170,7 +172,7 @@ impl SetupCommand {
     }
 
     /// Returns whether this command should start or stop units, provided that the host has systemd.
-    fn manages_units(&self, paths: &SetupPaths) -> bool {
+    fn should_start_or_stop_systemd_units(&self, paths: &SetupPaths) -> bool {
         // `is_host` is false when `--root` points at another directory, such as that of a package
         // being built.
         paths.is_host && !self.no_start && !self.dry_run
@@ -187,7 +189,8 @@ impl SetupCommand {
         let result = if self.dry_run {
             Ok(Vec::new())
         } else {
-            let use_systemd = self.manages_units(paths) && systemd::is_init_system();
+            let use_systemd =
+                self.should_start_or_stop_systemd_units(paths) && systemd::is_init_system();
             plan.run(use_systemd)
         };
         for warning in plan.ctx.take_warnings() {
@@ -218,7 +221,7 @@ impl SetupCommand {
         paths: &SetupPaths,
         out: &ConsolePrinter,
     ) {
-        let should_start_units = self.manages_units(paths);
+        let should_start_units = self.should_start_or_stop_systemd_units(paths);
         if should_start_units && !systemd::is_init_system() {
             let member = if plan.has_member { "`netpipe kv serve` and " } else { "" };
             out.print_line(&format!(
@@ -361,7 +364,7 @@ fn is_edited_unit_file(step: &SetupFileStep) -> bool {
 }
 
 /// Updates NAT, whose rules have the store's endpoints. These can change while the records stay.
-fn close_store_to_containers(ctx: &Context, out: &ConsolePrinter) {
+fn update_nat_rules_blocking_store_access(ctx: &Context, out: &ConsolePrinter) {
     if !netpipe_host::nat_undo::state_file_exists(ctx) {
         return;
     }
@@ -378,7 +381,7 @@ fn close_store_to_containers(ctx: &Context, out: &ConsolePrinter) {
     }
 }
 
-fn print_units(state: &str, units: &[&str], out: &ConsolePrinter) {
+fn print_started_or_stopped_units(state: &str, units: &[&str], out: &ConsolePrinter) {
     if !units.is_empty() {
         out.print_line(&format!("{state}: {}", units.join(" ")));
     }
@@ -399,7 +402,7 @@ fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
 /// Warns if netpipe blocks the container engine's DNS server for any running container.
 /// `setup --undo` lifts that block, and the engine then sends netpipe's names to public DNS
 /// servers.
-fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
+fn warn_if_undo_unblocks_engine_dns(ctx: &Context, out: &ConsolePrinter) {
     let blocks = netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     // Each block is tracked under the kernel's cookie for the container's network namespace.
     let has_blocked_containers = !blocks.tracked_netns_cookies().is_empty();
@@ -413,13 +416,13 @@ fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
 
 /// Renders the manual pages and completions to install. Returns an empty set if a package provides
 /// them.
-pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ShellHelpFiles> {
+pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ManPageAndCompletionFiles> {
     if man_pages::is_installed_by_package(paths) {
-        return Ok(ShellHelpFiles::default());
+        return Ok(ManPageAndCompletionFiles::default());
     }
 
     let render_script = |(name, path, _)| Ok((path, super::completions::generate_script(name)?));
-    Ok(ShellHelpFiles {
+    Ok(ManPageAndCompletionFiles {
         pages: super::man::render_all_pages()?,
         scripts: COMPLETION_FILES.into_iter().map(render_script).collect::<Result<_>>()?,
     })
@@ -428,7 +431,7 @@ pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ShellHelpFil
 /// Installs the manual pages and completions, and removes obsolete ones. A failure is only a
 /// warning, because the host works without these files.
 pub(super) fn sync_man_and_completion_files(
-    man_files: Result<ShellHelpFiles>,
+    man_files: Result<ManPageAndCompletionFiles>,
     paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
@@ -442,7 +445,7 @@ pub(super) fn sync_man_and_completion_files(
 
 fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> Vec<SetupFileStep> {
     // Installing an empty set makes every installed file obsolete.
-    let no_files = ShellHelpFiles::default();
+    let no_files = ManPageAndCompletionFiles::default();
     sync_man_and_completion_files(Ok(no_files), paths, dry_run, out)
 }
 
@@ -472,7 +475,8 @@ fn parse_kv_serve_settings(_args: &[String]) -> Result<KvServeSettings> {
 /// Fails if the `netpipe-runc` link is missing, so that Docker's settings never name a nonexistent
 /// runtime.
 fn require_runc_wrapper_file_exists() -> Result<()> {
-    let runtime = DockerRuntimeEntry::next_to_program(&runc_wrapper::current_exe_path()?);
+    let runtime =
+        DockerRuntimeEntry::runtime_entry_beside_program(&runc_wrapper::current_exe_path()?);
     if runtime.path().exists() {
         return Ok(());
     }

@@ -78,7 +78,7 @@ define_json_view! {
 
 impl RunCommand for ShapeCommand {
     fn store_access(&self) -> StoreAccessMode {
-        StoreAccessMode::from_read_only_flag(self.dry_run || !self.is_change())
+        StoreAccessMode::from_read_only_flag(self.dry_run || !self.requests_shaping_change())
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
@@ -90,7 +90,7 @@ impl RunCommand for ShapeCommand {
             None => None,
         };
 
-        if self.is_change() {
+        if self.requests_shaping_change() {
             self.change_shaping(ctx, out, target.as_ref())
         } else {
             self.show_shaping(ctx, out, target.as_ref())
@@ -99,7 +99,7 @@ impl RunCommand for ShapeCommand {
 }
 
 impl ShapeCommand {
-    fn is_change(&self) -> bool {
+    fn requests_shaping_change(&self) -> bool {
         self.clear || !self.shape.is_empty()
     }
 

@@ -70,17 +70,21 @@ impl ShowAttachmentsCommand {
             return self.check_selected_for_drift(ctx, target, alias_matches);
         }
 
-        if let Some(term) = ctx.unknown_target_as_listed_name(target)? {
+        if let Some(term) = ctx.unknown_target_to_search_term(target)? {
             let matches = find_attachments_by_name(ctx, &term)?;
             if !matches.is_empty() {
                 return self.check_selected_for_drift(ctx, target, matches);
             }
         }
 
-        self.find_own_interfaces(ctx, target)
+        self.find_interfaces_of_target_with_drift(ctx, target)
     }
 
-    fn find_own_interfaces(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
+    fn find_interfaces_of_target_with_drift(
+        &self,
+        ctx: &Context,
+        target: &Target,
+    ) -> Result<Vec<AttachmentDrift>> {
         let Some(term) = &self.ifname else {
             let any_ifname = None;
             return check::list_attachments_with_drift(ctx, target, any_ifname);
@@ -176,8 +180,8 @@ fn find_attachments_by_name(
     ctx: &Context,
     name: &AttachmentSearchTerm,
 ) -> Result<Vec<AttachmentRecord>> {
-    let mut records = ctx.find_local_attachments(name)?;
-    records.extend(ctx.find_remote_attachments(name)?);
+    let mut records = ctx.search_local_attachments_by_term(name)?;
+    records.extend(ctx.search_other_hosts_attachments(name)?);
 
     // The address may belong to a gateway, a service or a reservation. Naming that owner helps the
     // user more than "nothing is attached".
@@ -336,9 +340,10 @@ fn print_access_list_fields(
 ) {
     // A list from a label of the container's image may only narrow the network's default. If the
     // default cuts such a list down, show what remains of it, with an explanation.
-    let narrowed =
-        record.own_access_lists().narrowed_by_defaults(lookup.network_access_lists(record));
-    for (direction, own_list) in record.own_access_lists().text_by_direction() {
+    let narrowed = record
+        .own_access_lists()
+        .describe_lists_narrowed_by_defaults(lookup.network_access_lists(record));
+    for (direction, own_list) in record.own_access_lists().format_access_list_per_direction() {
         let text = match narrowed.iter().find(|(key, _)| *key == direction) {
             Some((_, effective)) => format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"),
             None => comma_list_or_dash(own_list),

@@ -22,7 +22,9 @@ use netpipe_registry::compose_hooks::{AttachHook, HookCommand, HookTarget};
 use netpipe_spec::{AttachLinkArgs, OvsdbRemote, Target, TargetArg, to_stored_args};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{host_mount_namespace, process};
-use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext, RunEnding, SyncReport};
+use netpipe_topology::hooks::{
+    HostObjectRequest, OwnComposeSidecarContext, SidecarRunCompleteness, SyncReport,
+};
 
 /// The value of `NETPIPE_SIDECAR`: `hook` for a hook, `main` for the sidecar's main process, and
 /// `command` for any other command in the sidecar, which only needs the host's files.
@@ -143,7 +145,7 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     };
 
     run_and_print_warnings(build_context()?, out, |ctx| {
-        print_sync_report(&sidecar.restore_after_update(ctx)?, out);
+        print_sync_report(&sidecar.restore_hooks_after_container_update(ctx)?, out);
         Ok(())
     })?;
     let Some(ending) = sidecar.wait_for_last_hook(&build_context()?)? else {
@@ -152,8 +154,10 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     run_and_print_warnings(build_context()?, out, |ctx| {
         print_sync_report(&sidecar.finish_run_and_prune(ctx, ending)?, out);
         out.print_line(match ending {
-            RunEnding::Complete => "done: all hooks have run",
-            RunEnding::Uncounted | RunEnding::Recreated => "done: no more hooks have come",
+            SidecarRunCompleteness::Complete => "done: all hooks have run",
+            SidecarRunCompleteness::Uncounted | SidecarRunCompleteness::Recreated => {
+                "done: no more hooks have come"
+            }
         });
         Ok(())
     })
@@ -219,7 +223,8 @@ pub fn run_compose_hook(
     let sidecar = OwnComposeSidecarContext::find_for_own_container(&command_ctx)?;
 
     // Look the hook up through a second context, which tolerates an outage of the shared store.
-    let outage_tolerant_ctx = global.build_context(outage_tolerant_access(&command), interrupt)?;
+    let outage_tolerant_ctx =
+        global.build_context(outage_tolerant_store_access_mode(&command), interrupt)?;
     let restore_ctx =
         context_with_compose_services(&sidecar, &outage_tolerant_ctx, &outage_tolerant_ctx)?;
     let objects = command.requested_objects(&restore_ctx);
@@ -243,7 +248,7 @@ pub fn run_compose_hook(
 }
 
 /// Returns a mode for `command` that falls back to the local copy of the records during an outage.
-fn outage_tolerant_access(command: &Command) -> StoreAccessMode {
+fn outage_tolerant_store_access_mode(command: &Command) -> StoreAccessMode {
     if command.store_access().is_read_only() {
         StoreAccessMode::Report
     } else {
@@ -267,7 +272,7 @@ fn run_and_record_hook(
                 let is_service = |name: &str| sidecar.is_declared_service(name);
                 parse_declared_attach_hooks(hooks.iter().map(DeclaredHook::to_words), is_service)
             })?;
-            attach.print_hook_and_renew_leases(ctx, &outcomes, out)
+            attach.print_hook_outcomes_and_start_renewal(ctx, &outcomes, out)
         }
         Command::Shape(_) => {
             let outcomes = sidecar.apply_and_record_link_hook(ctx, hook, Vec::new)?;
@@ -293,7 +298,7 @@ fn run_unrecorded_command(
     ctx: &Context,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let may_undo_hooks = may_undo_hooks(&command);
+    let may_undo_hooks = may_command_remove_hook_objects(&command);
     command.run(ctx, out)?;
     if may_undo_hooks {
         sidecar.delete_undone_hook_records(ctx)?;
@@ -302,7 +307,7 @@ fn run_unrecorded_command(
 }
 
 /// Returns whether the command can remove something that a hook has added.
-pub fn may_undo_hooks(command: &Command) -> bool {
+pub fn may_command_remove_hook_objects(command: &Command) -> bool {
     !command.store_access().is_read_only()
         && matches!(
             command,
@@ -331,7 +336,7 @@ fn command_to_recordable_hook(
     // A Compose service is recorded by its name, so that the hook also applies to the containers
     // that the service gets later.
     let resolve_target = |arg: &TargetArg| {
-        let target = arg.clone().into_target_as_container();
+        let target = arg.clone().into_target_with_host_as_container_name();
         if ctx.compose_service_containers(&target).is_some() {
             return Ok(HookTarget::Service(target.to_string().parse()?));
         }

@@ -12,7 +12,7 @@ use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::stats::{
-    self, ContainerStats, HostStats, InterfaceStats, OneWayTrafficStats, StatsSampler,
+    self, ContainerStats, HostResourceUsage, InterfaceStats, OneWayTrafficStats, StatsSampler,
 };
 use netpipe_spec::Target;
 
@@ -71,7 +71,7 @@ impl RunCommand for ContainerStatsCommand {
             out.check_stdout_open()?;
             ctx.interrupt.sleep_for(Duration::from_secs(interval_secs.into()))?;
         };
-        out.set_status_if_interrupted(watch_loop())
+        out.convert_interrupt_to_exit_status(watch_loop())
     }
 }
 
@@ -151,7 +151,7 @@ fn print_table_if_nonempty(
     }
 }
 
-fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) {
+fn print_host_cpu_memory_disk_and_links(host: &HostResourceUsage, out: &ConsolePrinter) {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [load_1, load_5, load_15] = host.load;

@@ -52,16 +52,20 @@ impl StatusCommand {
         capability::require_root()?;
         netpipe_registry::attachment_list::enable_decode_cache();
         let mut settings = global.load_settings()?;
-        fabric::shorten_timeout_if_no_quorum(&mut settings);
+        fabric::set_store_timeout_by_probing_managers(&mut settings);
         let mut ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default())?;
 
-        let health =
-            HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
+        let health = HealthReport::run_checks_until_fabric_settles(
+            global,
+            &mut ctx,
+            &SetupPaths::for_this_host(),
+        )?;
         // Print the notice only on a terminal, because cron would mail any output on stderr.
         if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
             ConsolePrinter::print_notice("checking whether the problems persist");
         }
-        let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
+        let health =
+            health.recheck_until_problems_last_or_clear(&mut ctx, HealthCheckScope::Full)?;
 
         let summary = StatusSummary::read(&ctx, &health);
         print_summary(&summary, out);

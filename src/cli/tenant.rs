@@ -86,7 +86,8 @@ impl RunCommand for TenantCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List => {
-                let tenants = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
+                let tenants =
+                    TenantAcrossHosts::read(ctx, tenant::list_local_tenant_overviews(ctx)?)?;
                 out.print_json(&Vec::from_iter(tenants.iter().map(TenantView::from)));
                 print_tenant_table(&tenants, out);
             }
@@ -109,9 +110,13 @@ impl TenantSetArgs {
         // clap requires exactly one option of the group `change`. With `--no-exit`, `self.exit` is
         // empty, and merging it gives no exit.
         match (self.rate, self.max_connections) {
-            (Some(RateLimitArg(rate)), _) => tenant::set_rate(ctx, name, rate)?,
+            (Some(RateLimitArg(rate)), _) => tenant::set_tenant_bandwidth_limit(ctx, name, rate)?,
             (_, Some(ConnectionLimitArg(limit))) => tenant::set_connection_limit(ctx, name, limit)?,
-            (None, None) => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
+            (None, None) => tenant::set_exit(
+                ctx,
+                name,
+                TenantExitSelector::merge_all_exit_selectors(self.exit)?,
+            )?,
         }
 
         // Read the tenant back, so that the output has the values now in effect, such as the number
@@ -145,7 +150,7 @@ fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Re
     let is_being_removed =
         |_: &NetworkName, spec: &NetworkSpec| spec.tenant.as_ref() == Some(tenant);
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
-    recover::remove_abandoned_members(ctx, is_being_removed)?;
+    recover::remove_attachments_of_gone_targets(ctx, is_being_removed)?;
 
     let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
     mirrored_network::sync_changed_networks(ctx, &networks);
@@ -241,11 +246,11 @@ define_json_view! {
         rate: Option<BytesPerSecond> = local.rate,
         #[serde(skip_serializing_if = "Option::is_none")]
         exit: Option<&'a TenantExitSelector> = local.exit.as_ref(),
-        networks: Vec<network::NetworkView<'a>> = views_of(&local.networks),
-        attachments: Vec<AttachmentView<'a>> = views_of(&local.attachments),
+        networks: Vec<network::NetworkView<'a>> = convert_to_json_views(&local.networks),
+        attachments: Vec<AttachmentView<'a>> = convert_to_json_views(&local.attachments),
         ports: Vec<&'a PortMapping> = published_ports(&local.attachments),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = views_of(&tenant.remote_hosts),
+        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = convert_to_json_views(&tenant.remote_hosts),
     }
 }
 
@@ -254,13 +259,13 @@ RemoteHostAttachmentsView of remote_host: RemoteHostAttachments {
     host: &'a str = &remote_host.name,
     /// Whether the host's agent is running.
     agent: bool = remote_host.has_agent,
-            attachments: Vec<AttachmentView<'a>> = views_of(&remote_host.attachments),
+            attachments: Vec<AttachmentView<'a>> = convert_to_json_views(&remote_host.attachments),
             ports: Vec<&'a PortMapping> = published_ports(&remote_host.attachments),
         }
     }
 
 /// Converts each value into its view, the struct that defines its `--json` output.
-fn views_of<'a, T, View: From<&'a T>>(values: &'a [T]) -> Vec<View> {
+fn convert_to_json_views<'a, T, View: From<&'a T>>(values: &'a [T]) -> Vec<View> {
     values.iter().map(View::from).collect()
 }
 
@@ -393,7 +398,7 @@ fn print_access_lists(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
 
 fn access_list_rows(target: &str, network: &str, lists: &AccessLists) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for (direction, entries) in lists.text_by_direction() {
+    for (direction, entries) in lists.format_access_list_per_direction() {
         if let Some(entries) = entries {
             rows.push(vec![target.into(), network.into(), direction.into(), entries]);
         }

@@ -24,10 +24,12 @@ use netpipe_spec::{
     TunnelSpec, VlanId, comma_list_or_dash, escape_and_truncate,
 };
 use netpipe_tenants::object_claims::{
-    ObjectUsageReader, ObjectUser, SharedObjectName, claim_for_topology_or_command,
+    ObjectUsageReader, ObjectUser, SharedObjectName, record_topology_or_command_as_user,
 };
 use netpipe_topology::apply::ExactObjectRequest;
-use netpipe_topology::hooks::{HostObjectRequest, keep_peers_and_vlans_of_hooks, lock_if_recorded};
+use netpipe_topology::hooks::{
+    HostObjectRequest, keep_peers_and_vlans_of_hooks, lock_hook_objects_if_recorded,
+};
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
 ///
@@ -99,7 +101,12 @@ impl RunCommand for TunnelCommand {
                 }
                 let removed =
                     netpipe_tenants::guarded_host_tunnel::delete_and_update_nat(ctx, &name)?;
-                out.print_named_change("removed", removed, "tunnel", name.as_str());
+                out.print_change_status_by_kind_and_name(
+                    "removed",
+                    removed,
+                    "tunnel",
+                    name.as_str(),
+                );
             }
             Self::List => {
                 let tunnels = tunnel::list_recorded_and_foreign(ctx)?;
@@ -186,12 +193,12 @@ impl TunnelAddArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let spec = self.to_spec();
         if sidecar::is_compose_hook() {
-            self.add_or_change(ctx, hosts::resolve_named_addresses(ctx, &spec)?, out)
+            self.add_or_change(ctx, hosts::update_request_to_current_host_ips(ctx, &spec)?, out)
         } else if self.dry_run {
             self.add_or_change(ctx, spec, out)
         } else {
             let peers = Vec::from_iter(spec.remotes());
-            hosts::with_literal_peers(ctx, &self.name, &peers, || {
+            hosts::run_and_unbind_peer_ips_from_old_hosts(ctx, &self.name, &peers, || {
                 self.add_or_change(ctx, spec, out)
             })
         }
@@ -206,10 +213,10 @@ impl TunnelAddArgs {
         let _lock = if self.dry_run || sidecar::is_compose_hook() {
             None
         } else {
-            lock_if_recorded(ctx, HookHostObjectId::Tunnel(spec.name.clone()))?
+            lock_hook_objects_if_recorded(ctx, HookHostObjectId::Tunnel(spec.name.clone()))?
         };
         if self.exact {
-            return self.run_exact(ctx, spec, out);
+            return self.apply_exact_tunnel_config(ctx, spec, out);
         }
 
         // An unreadable record is reported below.
@@ -220,9 +227,9 @@ impl TunnelAddArgs {
             // A hook only adds, because other projects may share the tunnel.
             if !sidecar::is_compose_hook() {
                 keep_peers_and_vlans_of_hooks(ctx, &record, &mut spec)?;
-                if !tunnel::has_named_options(&record, &spec) {
-                    self.run_exact(ctx, spec, out)?;
-                    return warn_of_other_users(ctx, &self.name);
+                if !tunnel::tunnel_matches_all_given_options(&record, &spec) {
+                    self.apply_exact_tunnel_config(ctx, spec, out)?;
+                    return warn_of_other_users_of_tunnel(ctx, &self.name);
                 }
             }
         }
@@ -236,20 +243,25 @@ impl TunnelAddArgs {
         }
 
         let added =
-            netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &spec)?;
+            netpipe_tenants::guarded_host_tunnel::add_tunnel_with_container_drop_rules(ctx, &spec)?;
 
         // Record who needs the tunnel: the topology whose file is being applied, or else a plain
         // command.
         let tunnel_name = SharedObjectName::Tunnel(spec.name.clone());
-        claim_for_topology_or_command(ctx, &[tunnel_name])?;
+        record_topology_or_command_as_user(ctx, &[tunnel_name])?;
 
         let view = json_of_added_tunnel(added.record);
         let description = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
-        out.print_change("made", added.changed, view, &description);
+        out.print_created_or_removed_status("made", added.changed, view, &description);
         Ok(())
     }
 
-    fn run_exact(&self, ctx: &Context, spec: TunnelSpec, out: &ConsolePrinter) -> Result<()> {
+    fn apply_exact_tunnel_config(
+        &self,
+        ctx: &Context,
+        spec: TunnelSpec,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
         let name = spec.name.clone();
         let exact_request = ExactObjectRequest::for_tunnel(ctx, spec)?;
         if self.dry_run {
@@ -257,7 +269,7 @@ impl TunnelAddArgs {
         }
 
         let result = exact_request.apply(ctx)?;
-        claim_for_topology_or_command(ctx, &[SharedObjectName::Tunnel(name.clone())])?;
+        record_topology_or_command_as_user(ctx, &[SharedObjectName::Tunnel(name.clone())])?;
 
         let entry = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
         let view = json!(TunnelView::from(&entry));
@@ -268,7 +280,7 @@ impl TunnelAddArgs {
 }
 
 /// Warns of the users whose records do not say which peers, VLANs and options they need.
-fn warn_of_other_users(ctx: &Context, name: &IfName) -> Result<()> {
+fn warn_of_other_users_of_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     let tunnel = SharedObjectName::Tunnel(name.clone());
     let usage = ObjectUsageReader::new(ctx).read_usage(&tunnel)?;
     for user in usage.users_besides(&ObjectUser::Command) {
@@ -280,7 +292,7 @@ fn warn_of_other_users(ctx: &Context, name: &IfName) -> Result<()> {
 /// Builds the JSON of a tunnel that was just added from its record, without reading the tunnel back
 /// from the kernel.
 fn json_of_added_tunnel(record: TunnelRecord) -> serde_json::Value {
-    let state = if record.is_waiting() { "waiting" } else { "active" };
+    let state = if record.is_waiting_for_absent_hosts() { "waiting" } else { "active" };
     let entry = TunnelListEntry { record: Some(record), kernel_tunnel: None, ovs_port: None };
     let mut view = json!(TunnelView::from(&entry));
     // An entry without kernel data would show the state `missing`.
@@ -326,17 +338,29 @@ impl TunnelPeerCommand {
             Self::Add(TunnelPeerArgs { name, host }) => {
                 let add = |peer| netpipe_tenants::guarded_host_tunnel::add_peer(ctx, &name, &peer);
                 let added = if sidecar::is_compose_hook() {
-                    add(hosts::resolve_named_peer(ctx, &name, host)?)?
+                    add(hosts::resolve_peer_ip_to_current_host(ctx, &name, host)?)?
                 } else {
-                    hosts::with_literal_peers(ctx, &name, &[host], || add(host.into()))?
+                    hosts::run_and_unbind_peer_ips_from_old_hosts(ctx, &name, &[host], || {
+                        add(host.into())
+                    })?
                 };
                 let peer = json!({ "name": name, "peer": host });
-                out.print_change("added", added, peer, &format!("peer {host} of {name}"));
+                out.print_created_or_removed_status(
+                    "added",
+                    added,
+                    peer,
+                    &format!("peer {host} of {name}"),
+                );
             }
             Self::Del(TunnelPeerArgs { name, host }) => {
                 let removed = netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
-                out.print_change("removed", removed, peer, &format!("peer {host} of {name}"));
+                out.print_created_or_removed_status(
+                    "removed",
+                    removed,
+                    peer,
+                    &format!("peer {host} of {name}"),
+                );
             }
             Self::List(TunnelNameArg { name }) => print_peers(ctx, &name, out)?,
         }
@@ -441,7 +465,7 @@ fn state_label(entry: &TunnelListEntry) -> &'static str {
     if let Some(record) = &entry.record {
         // The record's own state applies if the link exists, or if a command is still creating or
         // removing the tunnel. Otherwise the tunnel is missing, unless it lives in Open vSwitch.
-        if link.is_some() || record.is_unfinished() || record.is_waiting() {
+        if link.is_some() || record.is_unfinished() || record.is_waiting_for_absent_hosts() {
             return record.state_label();
         }
         if ovs_port.is_none() {
@@ -475,7 +499,7 @@ const INHERIT_TTL: u8 = 0;
 /// The TOS setting that makes a tunnel copy the TOS of the inner packet.
 const INHERIT_TOS: u8 = 1;
 
-fn format_or_inherit(number: u8, inherit_value: u8) -> String {
+fn format_number_or_inherit_keyword(number: u8, inherit_value: u8) -> String {
     if number == inherit_value { "inherit".to_owned() } else { number.to_string() }
 }
 
@@ -494,8 +518,8 @@ impl TunnelView<'_> {
         }
 
         out.print_field("dev", comma_list_or_dash(self.dev));
-        out.print_field("ttl", format_or_inherit(self.ttl, INHERIT_TTL));
-        out.print_field("tos", format_or_inherit(self.tos, INHERIT_TOS));
+        out.print_field("ttl", format_number_or_inherit_keyword(self.ttl, INHERIT_TTL));
+        out.print_field("tos", format_number_or_inherit_keyword(self.tos, INHERIT_TOS));
         if self.kind == TunnelKind::Vxlan {
             out.print_field("learning", if self.learning { "on" } else { "off" });
         }

@@ -169,12 +169,12 @@ fn change_port_vlans(
     let commands = match op {
         VlanOp::Add => {
             let (bridge, vlans) = (&request.bridge, &request.vlans);
-            netpipe_tenants::with_routers_of_fabric_vlans(ctx, bridge, vlans, change)?
+            netpipe_tenants::create_vlan_routers_then_add_vlans(ctx, bridge, vlans, change)?
         }
         VlanOp::Del => change()?,
     };
     let changed = !commands.is_empty();
-    netpipe_tenants::sync_routers_with_bridge_ports(ctx, &request.bridge);
+    netpipe_tenants::sync_routers_needed_by_bridge_vlans(ctx, &request.bridge);
 
     let bridge = &request.bridge;
     let port = &request.port;

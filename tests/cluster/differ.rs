@@ -18,7 +18,7 @@ use crate::support::{Cluster, until};
 async fn tamper(data: &Path) {
     let machine = StateMachine::open(data, &StateMachineConfig::default()).unwrap();
     // Use the log index at which the others have applied something else.
-    let mut next = machine.applied_position().applied.unwrap();
+    let mut next = machine.applied_log_id_and_membership().applied.unwrap();
     next.index += 1;
     let put = Op::Put(PutRequest { key: "nobody else's".into(), ..PutRequest::default() });
     let command =

@@ -150,7 +150,9 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
     run_in_new_netns(|| {
         for (rules, is_stateful) in &cases {
             run_shell_script(&format!("{CLEAR}; {rules}"));
-            let found = FirewallSimulator::open().unwrap().has_stateful_rules("br0", IpFamily::V4);
+            let found = FirewallSimulator::open()
+                .unwrap()
+                .does_bridge_filtering_need_conntrack("br0", IpFamily::V4);
             assert_eq!(found.unwrap(), *is_stateful, "{rules}");
         }
     });

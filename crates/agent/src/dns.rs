@@ -110,7 +110,7 @@ impl DnsLaunchConfig {
     /// Returns the configuration that a server would have if this process started it now.
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
         let mut args = Vec::new();
-        for (key, value) in options.name_value_pairs() {
+        for (key, value) in options.list_option_names_and_values() {
             if let Some(value) = value
                 && !OPTIONS_NOT_PASSED.contains(&key)
             {
@@ -165,7 +165,7 @@ fn ensure_server_running(
     stop_or_restart_outdated_server(&state_dir, &desired);
 
     // Leave the server to systemd if possible. If systemd refuses, supervise the server here.
-    if desired.is_unit && ensure_unit_running(&state_dir) {
+    if desired.is_unit && ensure_dns_systemd_unit_running(&state_dir) {
         return;
     }
 
@@ -176,7 +176,7 @@ fn ensure_server_running(
 }
 
 /// Has systemd start the server unless it runs already. Returns `false` if systemd refuses.
-fn ensure_unit_running(state_dir: &Path) -> bool {
+fn ensure_dns_systemd_unit_running(state_dir: &Path) -> bool {
     if agent::dns_server_pid(state_dir).is_some() {
         return true;
     }
@@ -225,10 +225,10 @@ fn stop_or_restart_outdated_server(state_dir: &Path, desired: &DnsLaunchConfig) 
         && running.options == desired.options
         && running.is_unit == desired.is_unit;
     if can_restart_in_place {
-        agent::call_dns_server(state_dir, &DnsControlRequest::Restart);
+        agent::call_dns_control_socket(state_dir, &DnsControlRequest::Restart);
         wait_until_server_responds(state_dir);
     } else {
-        agent::call_dns_server(state_dir, &DnsControlRequest::Stop);
+        agent::call_dns_control_socket(state_dir, &DnsControlRequest::Stop);
     }
 }
 
@@ -250,12 +250,12 @@ fn spawn_server(
     }
     command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
 
-    let stdout = forward_server_output(STDOUT_FD, move |line| {
+    let stdout = build_stdio_forwarding_server_output(STDOUT_FD, move |line| {
         if let (Some(log), Ok(line)) = (json_log, line.parse()) {
             log(&line);
         }
     })?;
-    let stderr = forward_server_output(STDERR_FD, |line| {
+    let stderr = build_stdio_forwarding_server_output(STDERR_FD, |line| {
         let _ = writeln!(io::stderr(), "{line}");
     })?;
     let child = command.stdout(stdout).stderr(stderr).spawn()?;
@@ -266,7 +266,10 @@ fn spawn_server(
 ///
 /// If `fd` is a pipe, a thread forwards the server's lines instead. The pipe's reader may wait for
 /// it to close when the agent exits, and the server, which lives on, would keep it open.
-fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
+fn build_stdio_forwarding_server_output(
+    fd: u8,
+    write: impl Fn(String) + Send + 'static,
+) -> io::Result<Stdio> {
     if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?.file_type().is_fifo() {
         return Ok(Stdio::inherit());
     }
@@ -280,7 +283,7 @@ fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io:
 /// Queries the running DNS server's launch configuration, waiting for a server that is still
 /// starting. Returns `None` if no answer arrives.
 fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
-    agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
+    agent::call_dns_control_socket_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 
 /// Waits for the server to answer a query, and discards the answer. Also returns if no answer

@@ -11,22 +11,26 @@ use netpipe_sys::signal::Interrupt;
 /// Sends the DNS server the names of Compose containers before they start. Compose creates all of a
 /// project's containers before starting any. With the names reserved, an application that starts
 /// before its database cannot resolve another project's database by mistake.
-pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent) {
+pub fn reserve_dns_names_of_compose_container(
+    state_dir: &Path,
+    socket: &Path,
+    event: &EngineEvent,
+) {
     match event {
         EngineEvent::Created { compose: Some((project, service)), .. } => {
-            agent::connect_and_write_dns_request(
+            agent::send_dns_control_request_no_wait(
                 state_dir,
                 &DnsControlRequest::Claim(project.clone(), service.clone()),
             );
         }
-        EngineEvent::Connected => claim_stopped_compose_services(state_dir, socket),
+        EngineEvent::Connected => reserve_dns_names_of_stopped_services(state_dir, socket),
         _ => {}
     }
 }
 
 /// Reserves the service names of stopped Compose containers in the DNS server, from a background
 /// thread. The DNS server keeps such a name only as long as the reservation is renewed.
-pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
+pub fn reserve_dns_names_of_stopped_services(state_dir: &Path, socket: &Path) {
     let state_dir = state_dir.to_owned();
     let engine = socket.display().to_string();
     std::thread::spawn(move || {
@@ -40,7 +44,7 @@ pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
                 && let Some((project, service)) = compose_project_and_service(&container.labels)
             {
                 let request = DnsControlRequest::Claim(project, service);
-                agent::call_dns_server_with_retries::<()>(&state_dir, &request);
+                agent::call_dns_control_socket_with_retries::<()>(&state_dir, &request);
             }
         }
     });

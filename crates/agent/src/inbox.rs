@@ -138,10 +138,10 @@ pub enum ContainerStateHint {
 ///
 /// The ways to add a key differ in priority:
 ///
-/// - `add_urgent` has the highest, `WorkPriority::Engine`, which is meant for work that a container
+/// - `enqueue_with_highest_priority` has the highest, `WorkPriority::Engine`, which is meant for work that a container
 ///   waits for.
 /// - `add` has the middle one, `WorkPriority::Event`, and takes a delay.
-/// - `add_in_background` has the lowest, for checks that are not urgent.
+/// - `enqueue_with_lowest_priority` has the lowest, for checks that are not urgent.
 /// - `enqueue_subscribers` picks one of the first two, by the topic that has changed.
 pub struct WorkInbox {
     queue: UnboundedSender<WorkQueueMessage<WorkKey>>,
@@ -176,7 +176,7 @@ impl WorkInbox {
         let _ = self.queue.send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
     }
 
-    pub fn add_in_background(&self, key: WorkKey) {
+    pub fn enqueue_with_lowest_priority(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Background);
         let _ = self.queue.send(message);
     }
@@ -186,7 +186,7 @@ impl WorkInbox {
     ///
     /// The key still waits out a backoff after a failure, or after another program has repeatedly
     /// undone its repair.
-    pub fn add_urgent(&self, key: WorkKey) {
+    pub fn enqueue_with_highest_priority(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);
     }
@@ -210,7 +210,7 @@ impl WorkInbox {
 
     /// Stores a hint about a container's state. If the container already has a hint, keeps the hint
     /// that assumes less.
-    pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
+    pub fn merge_container_state_hint(&self, container: &str, hint: ContainerStateHint) {
         let mut hints = lock_ignoring_poison(&self.hints);
         let stored = hints.entry(container.to_owned()).or_insert(hint);
         *stored = hint.max(*stored);
@@ -238,7 +238,11 @@ impl WorkInbox {
         previous != Some(topics)
     }
 
-    pub fn has_subscription(&self, key: &WorkKey, topics: &[WatchKey]) -> bool {
+    pub fn is_subscribed_to_exactly_these_topics(
+        &self,
+        key: &WorkKey,
+        topics: &[WatchKey],
+    ) -> bool {
         let subscriptions = lock_ignoring_poison(&self.subscriptions);
         subscriptions.get(key).is_some_and(|known| known == topics)
     }

@@ -79,7 +79,7 @@ pub fn run_agent(
         Error::conflict("another agent is already running on this host")
             .with_hint("netpipe agent status")
     })?;
-    process::mark_process_long_running();
+    process::prefer_threads_over_child_processes();
     let dns_ready = dns::start_or_stop_server(dns_mode, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
@@ -90,7 +90,7 @@ pub fn run_agent(
     let (router_sync_tx, mesh_saver) =
         mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
-    discovery.register_with_docker_driver(docker_driver);
+    discovery.install_discovery_hook_in_docker_driver(docker_driver);
     if let Some(router_sync_tx) = router_sync_tx {
         host_probes::spawn_prober_thread(
             &ctx,
@@ -128,10 +128,10 @@ pub fn run_agent(
         docker: docker_driver.clone(),
         discovery,
         ovsdb_watchers: Default::default(),
-        memory: work::CrossRunWorkMemory::default(),
+        memory: work::StateKeptBetweenWorkRuns::default(),
     });
 
-    prepare_first_check(&shared, &dns_ready)?;
+    start_watchers_and_queue_first_pass(&shared, &dns_ready)?;
 
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(watchdog_pings);
@@ -140,7 +140,7 @@ pub fn run_agent(
         tokio::select! {
             end = event_loop::run_work_queue_until_stopped(message_rx, &shared) => end,
             // After a stop request, do not wait for work that is stuck on an unreachable store.
-            () = wait_until_stop_blocks_on_store(&shared) => Ok(()),
+            () = wait_until_shutdown_is_stuck_on_store(&shared) => Ok(()),
         }
     });
 
@@ -172,7 +172,7 @@ fn start_docker_plugin(
     )
 }
 
-fn prepare_first_check(
+fn start_watchers_and_queue_first_pass(
     shared: &Arc<AgentSharedResources>,
     dns_ready: &std::sync::mpsc::Receiver<()>,
 ) -> Result<()> {
@@ -222,7 +222,7 @@ fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
             reporter,
             move |socket, event| {
                 tracker.handle_engine_event(socket, event);
-                dns_name_claims::claim_compose_names(&state_dir, socket, event);
+                dns_name_claims::reserve_dns_names_of_compose_container(&state_dir, socket, event);
             },
         );
     }
@@ -248,7 +248,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 ///
 /// Waiting for that work would delay a shutdown or a switch to another store. The agent's next
 /// start completes any interrupted work.
-async fn wait_until_stop_blocks_on_store(shared: &AgentSharedResources) {
+async fn wait_until_shutdown_is_stuck_on_store(shared: &AgentSharedResources) {
     shared.inbox.stopped.notified().await;
     loop {
         tokio::time::sleep(SHUTDOWN_GRACE).await;

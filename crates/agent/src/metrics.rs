@@ -58,7 +58,7 @@ pub fn start_server(
         .or_fail_with(context)?;
 
     let (settings, check_settings) = (settings.clone(), settings.clone());
-    std::thread::spawn(move || run_health_checks(&check_settings));
+    std::thread::spawn(move || cache_health_metrics_periodically(&check_settings));
 
     std::thread::spawn(move || {
         if let Err(error) = runtime.block_on(serve_http_connections(listener, settings, cadvisor)) {
@@ -68,19 +68,19 @@ pub fn start_server(
     Ok(())
 }
 
-fn run_health_checks(settings: &ResolvedHostOptions) {
+fn cache_health_metrics_periodically(settings: &ResolvedHostOptions) {
     // Delay the first health check, because the agent's status socket is not up yet.
     std::thread::sleep(RETRY_DELAY);
     loop {
         let findings =
-            HealthReport::collect_confirmed_findings(settings, HealthCheckScope::OwnView);
+            HealthReport::run_checks_for_persistent_findings(settings, HealthCheckScope::OwnView);
         *lock_ignoring_poison(&CACHED_FINDING_METRICS) =
             Some((Instant::now(), metrics::render_finding_metrics(&findings)));
         std::thread::sleep(HEALTH_CHECK_INTERVAL);
     }
 }
 
-fn recent_finding_metrics() -> String {
+fn cached_health_metrics_if_recent() -> String {
     match &*lock_ignoring_poison(&CACHED_FINDING_METRICS) {
         Some((checked_at, text)) if checked_at.elapsed() < MAX_FINDINGS_AGE => text.clone(),
         _ => String::new(),
@@ -152,7 +152,7 @@ async fn handle_http_request(
                 text
             });
 
-            let findings = recent_finding_metrics();
+            let findings = cached_health_metrics_if_recent();
             match task.await {
                 Ok(Ok(text)) => (StatusCode::OK, text + &findings),
                 Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

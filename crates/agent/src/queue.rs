@@ -1,4 +1,4 @@
-//! The agent's work queue, whose caller loops over `start_next` and `finish_run`.
+//! The agent's work queue, whose caller loops over `take_next_key_and_mark_running` and `finish_run`.
 //!
 //! A *key* names something to check, and a *run* checks it and repairs what it finds. Duplicate keys are
 //! merged, and keys run in the order of their *rank*, so that containers wait for their bridge.
@@ -169,16 +169,17 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
     /// Returns the lowest rank among the keys that have just started or are about to start.
     fn lowest_active_rank(&self, now: Instant) -> Option<u8> {
-        let active = self.entries.iter().filter(|(_, entry)| entry.is_active(now));
+        let active =
+            self.entries.iter().filter(|(_, entry)| entry.is_just_started_or_about_to_start(now));
         active.filter_map(|(key, _)| key.rank()).min()
     }
 
     /// Takes the next key to run. The key counts as running until [`WorkQueue::finish_run`].
-    pub fn start_next(&mut self, now: Instant) -> NextWork<K> {
+    pub fn take_next_key_and_mark_running(&mut self, now: Instant) -> NextWork<K> {
         self.entries.retain(|_, entry| entry.has_state_to_keep(now));
 
         let Some(key) = self.find_ready_key(now).cloned() else {
-            return NextWork::Wait(self.next_check_time(now));
+            return NextWork::Wait(self.next_queue_wakeup_time(now));
         };
         let entry = self.entries.entry(key.clone()).or_default();
         entry.due = None;
@@ -196,20 +197,20 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     /// Returns the most urgent key that is due, is not waiting for a key of a lower rank, and for
     /// which a slot is free.
     fn find_ready_key(&self, now: Instant) -> Option<&K> {
-        let slots = self.count_slots(now);
+        let slots = self.count_occupied_run_slots(now);
         let active_rank = self.lowest_active_rank(now);
         let ready = self.waiting_keys().filter(|(key, due)| {
             // A key waits while one of a lower rank is active, as a container waits for its bridge,
             // but for at most `RANK_ORDER_TIMEOUT`.
             // `None` is less than any rank, so a key without a rank always has its turn.
             let has_turn = key.rank() <= active_rank || now >= due.at + RANK_ORDER_TIMEOUT;
-            due.at <= now && has_turn && slots.has_room_for(due.priority)
+            due.at <= now && has_turn && slots.has_free_run_slot_for_priority(due.priority)
         });
         let (key, _) = ready.min_by_key(|(key, due)| (due.priority, key.rank(), due.at))?;
         Some(key)
     }
 
-    fn count_slots(&self, now: Instant) -> RunSlots {
+    fn count_occupied_run_slots(&self, now: Instant) -> RunSlots {
         let start_times = self.entries.values().filter_map(|entry| entry.started);
         let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
         RunSlots {
@@ -225,7 +226,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
     /// Returns when to look for a ready key again. A key that is due but held back is retried
     /// shortly.
-    fn next_check_time(&self, now: Instant) -> Option<Instant> {
+    fn next_queue_wakeup_time(&self, now: Instant) -> Option<Instant> {
         let shortly = now + EVENT_COALESCE_DELAY;
         self.waiting_keys().map(|(_, due)| if due.at > now { due.at } else { shortly }).min()
     }
@@ -246,9 +247,9 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
         // Only a key with a rank may change links, and so cause kernel events.
         let may_cause_events = key.rank().is_some();
-        let problem = entry.apply_outcome(outcome, now, may_cause_events);
+        let problem = entry.reschedule_after_run_outcome(outcome, now, may_cause_events);
         let previous = std::mem::replace(&mut entry.problem, problem.clone());
-        health_change_to_report(previous.as_ref(), problem)
+        find_unreported_work_health_change(previous.as_ref(), problem)
     }
 }
 
@@ -275,7 +276,7 @@ impl RepairHistory {
         }
     }
 
-    fn is_contested(&self) -> bool {
+    fn are_repairs_repeatedly_undone(&self) -> bool {
         self.contested_repairs > 0
     }
 
@@ -291,7 +292,7 @@ impl RepairHistory {
         self.identical_in_a_row += 1;
         self.total += 1;
 
-        if self.is_contested()
+        if self.are_repairs_repeatedly_undone()
             || self.identical_in_a_row >= CONTESTED_IDENTICAL_REPAIRS
             || self.total >= CONTESTED_TOTAL_REPAIRS
         {
@@ -358,7 +359,7 @@ impl QueueEntry {
         self.failures += 1;
         // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
         // repairs alternate, which must not look like another program undoing the repairs.
-        self.repairs.take_if(|history| !history.is_contested());
+        self.repairs.take_if(|history| !history.are_repairs_repeatedly_undone());
         // The retry below waits for the full backoff. A later event may bring it forward, but not
         // to before the shortest backoff has passed.
         self.not_before = Some(now + FAILURE_BACKOFF.min);
@@ -376,7 +377,7 @@ impl QueueEntry {
 
     /// Returns the number of consecutive runs that found nothing to do, or 0 if the last one is too
     /// long ago to count.
-    fn recent_idle_run_count(&self, now: Instant) -> u32 {
+    fn recent_no_op_run_count(&self, now: Instant) -> u32 {
         match self.idle_runs {
             Some(runs) if now < runs.last_end + THROTTLE_INTERVAL * 2 => runs.count,
             _ => 0,
@@ -385,9 +386,9 @@ impl QueueEntry {
 
     /// Counts a run that found nothing to do, and applies the throttle to a run that is already
     /// scheduled.
-    fn record_idle_run(&mut self, now: Instant) {
+    fn count_no_op_run_and_throttle(&mut self, now: Instant) {
         self.idle_runs =
-            Some(IdleRuns { count: self.recent_idle_run_count(now) + 1, last_end: now });
+            Some(IdleRuns { count: self.recent_no_op_run_count(now) + 1, last_end: now });
         if let Some(due) = self.due.take() {
             self.schedule(due.at, due.priority);
         }
@@ -395,7 +396,7 @@ impl QueueEntry {
 
     /// Returns whether the key has just started, or is about to start. Keys of a higher rank wait
     /// for an active key.
-    fn is_active(&self, now: Instant) -> bool {
+    fn is_just_started_or_about_to_start(&self, now: Instant) -> bool {
         if let Some(started) = self.started {
             return now < started + RANK_ORDER_TIMEOUT;
         }
@@ -411,7 +412,7 @@ impl QueueEntry {
     /// Returns whether the entry has any state that the queue must keep.
     fn has_state_to_keep(&self, now: Instant) -> bool {
         let is_queued = self.due.is_some() || self.started.is_some();
-        is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
+        is_queued || self.repairs.is_some() || self.recent_no_op_run_count(now) > 0
     }
 
     fn record_repair(&mut self, now: Instant, differences: String) {
@@ -421,7 +422,7 @@ impl QueueEntry {
             _ => RepairHistory::empty(now),
         };
         history.count_repair(differences);
-        if history.is_contested() {
+        if history.are_repairs_repeatedly_undone() {
             self.not_before = Some(now + CONTESTED_BACKOFF.delay(history.contested_repairs));
             // Drop a run that is already scheduled, because `schedule` would keep its earlier time
             // and so bypass the backoff.
@@ -439,10 +440,10 @@ impl QueueEntry {
 
     /// Forgets the key's repair history if it has expired. If the key is still contested, schedules a
     /// run for the time of expiry and returns `Contested`.
-    fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
+    fn expire_repair_history_or_reschedule(&mut self, now: Instant) -> Option<WorkHealthChange> {
         self.repairs.take_if(|history| now >= history.expiry());
         let history = self.repairs.as_ref()?;
-        if !history.is_contested() {
+        if !history.are_repairs_repeatedly_undone() {
             return None;
         }
 
@@ -453,16 +454,16 @@ impl QueueEntry {
     }
 
     /// Schedules whatever follows a run with this outcome. Returns the key's current problem, if any.
-    fn apply_outcome(
+    fn reschedule_after_run_outcome(
         &mut self,
         outcome: WorkOutcome,
         now: Instant,
         may_cause_events: bool,
     ) -> Option<WorkHealthChange> {
         match outcome {
-            WorkOutcome::Done => self.record_idle_run(now),
+            WorkOutcome::Done => self.count_no_op_run_and_throttle(now),
             WorkOutcome::Again(delay) => {
-                self.record_idle_run(now);
+                self.count_no_op_run_and_throttle(now);
                 self.schedule(now + delay, WorkPriority::Event);
             }
             WorkOutcome::Repaired(differences) => self.record_repair(now, differences),
@@ -472,7 +473,7 @@ impl QueueEntry {
             }
         }
         self.failures = 0;
-        self.update_contested_state(now)
+        self.expire_repair_history_or_reschedule(now)
     }
 }
 
@@ -486,7 +487,7 @@ struct RunSlots {
 impl RunSlots {
     /// Returns whether a key of this priority may start. Background keys get half of each limit,
     /// which leaves room for urgent ones.
-    fn has_room_for(&self, priority: WorkPriority) -> bool {
+    fn has_free_run_slot_for_priority(&self, priority: WorkPriority) -> bool {
         if priority == WorkPriority::Background {
             return self.busy < MAX_BUSY_RUNS / 2 && self.running < self.max_running / 2;
         }
@@ -496,7 +497,7 @@ impl RunSlots {
 
 /// Compares a key's `previous` and `current` problem, and returns the change to report, or `None`
 /// if there is nothing new.
-fn health_change_to_report(
+fn find_unreported_work_health_change(
     previous: Option<&WorkHealthChange>,
     current: Option<WorkHealthChange>,
 ) -> Option<WorkHealthChange> {

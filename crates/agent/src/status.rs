@@ -107,7 +107,7 @@ impl AgentReporter {
     }
 
     /// Records a change in a key's health. A new problem is also emitted as an event.
-    pub fn record_health_change(
+    pub fn record_work_problem_or_recovery(
         &self,
         key: WorkKey,
         subject: &WorkSubject,
@@ -178,7 +178,7 @@ impl AgentReporter {
 
         thread::spawn(move || {
             for stream in listener.incoming() {
-                refresh_pauses_dns_and_warnings(&mut status, &state_dir);
+                fill_status_with_pauses_dns_warnings(&mut status, &state_dir);
                 match stream {
                     Ok(stream) => reporter.send_status_and_subscribe(stream, &mut status),
                     Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
@@ -212,12 +212,13 @@ impl AgentReporter {
     }
 }
 
-fn refresh_pauses_dns_and_warnings(status: &mut AgentStatus, state_dir: &std::path::Path) {
+fn fill_status_with_pauses_dns_warnings(status: &mut AgentStatus, state_dir: &std::path::Path) {
     status.paused = pause::list_active_agent_pauses(state_dir).unwrap_or_default();
     status.dns = FallbackDnsBlockSymlinkDir::new(state_dir).is_active();
     status.dns_pid = agent::dns_server_pid(state_dir);
 
-    let dns_stream = agent::connect_and_write_dns_request(state_dir, &DnsControlRequest::Warnings);
+    let dns_stream =
+        agent::send_dns_control_request_no_wait(state_dir, &DnsControlRequest::Warnings);
     let dns_warnings = dns_stream.and_then(|stream| {
         stream.set_read_timeout(Some(DNS_WARNINGS_TIMEOUT)).ok()?;
         serde_json::from_reader(BufReader::new(stream)).ok()

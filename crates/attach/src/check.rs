@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::change::repair::NetAdminRepairMode;
+use crate::change::repair::NetAdminContainerRepairMode;
 use crate::change::{recover, repair};
 use crate::dhcp::renewer_process;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
 use crate::inspect::{HostSideState, awaited_link, list_sysctl_keys_of_records, self_managed};
-use crate::link::mtu::{MtuFitCache, refit_to_bridge};
+use crate::link::mtu::{BridgeMtuLimitCache, copy_record_with_mtus_fitting_bridge};
 use crate::{inherited_settings, network_change};
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
@@ -21,7 +21,7 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::renamed;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
-use netpipe_host::bridge::mtu_refit::may_need_refit;
+use netpipe_host::bridge::mtu_refit::attachment_mtu_may_need_change;
 use netpipe_host::dns::bypass_guard;
 use netpipe_lookup::net_admin::ContainerProcessSelector;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
@@ -88,7 +88,7 @@ pub struct DriftChecker<'a> {
     /// The engines that have failed to answer. Their other containers get the same error without
     /// another attempt.
     unreachable_engines: Vec<UnreachableEngine>,
-    mtu_fits: MtuFitCache,
+    mtu_fits: BridgeMtuLimitCache,
 }
 
 impl<'a> DriftChecker<'a> {
@@ -103,7 +103,7 @@ impl<'a> DriftChecker<'a> {
             target: None,
             networks: BTreeMap::new(),
             unreachable_engines: Vec::new(),
-            mtu_fits: MtuFitCache::default(),
+            mtu_fits: BridgeMtuLimitCache::default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl<'a> DriftChecker<'a> {
     pub fn clear_cache(&mut self) {
         (self.host, self.target, self.records) = (None, None, None);
         self.networks.clear();
-        self.mtu_fits = MtuFitCache::default();
+        self.mtu_fits = BridgeMtuLimitCache::default();
     }
 
     /// Reads a target that the caller has already resolved, so that neither the engine nor the
@@ -191,7 +191,7 @@ impl<'a> DriftChecker<'a> {
         let TargetSnapshot { netns_state, dns_reject_table, access_guard, processes, records } =
             snapshot;
         let host_side = self.read_host_side(record)?;
-        let mut drift = self_managed::find_drift_unless_self_managed(
+        let mut drift = self_managed::find_drift_allowing_self_managed_config(
             self.ctx,
             processes.as_ref(),
             record,
@@ -208,33 +208,37 @@ impl<'a> DriftChecker<'a> {
         }
 
         if drift.is_empty() {
-            drift.extend(self.find_unfit_mtu(record));
+            drift.extend(self.find_mtu_drift_from_bridge_limits(record));
         }
-        let network = self.read_network(record);
+        let network = self.read_network_record_cached(record);
         // Check the container's nftables tables only if the link is intact.
         if drift.is_empty() {
             let spec = network.map(|network| &network.spec);
             let block_drift =
                 bypass_guard::find_docker_dns_block_drift(ctx, record, spec, dns_reject_table)?;
             drift.extend(block_drift.map(|is_needed| Drift::DnsGuard { is_needed }));
-            if access_guard.has_drift(ctx, (record, spec), &netns_state.links)? {
+            if access_guard.container_filter_table_has_drift(
+                ctx,
+                (record, spec),
+                &netns_state.links,
+            )? {
                 drift.push(Drift::AccessGuard);
             }
         }
         if let Some(network) = network {
-            drift.extend(compare_with_network(ctx, record, network)?);
+            drift.extend(find_drift_from_network_settings(ctx, record, network)?);
         }
         Ok(drift)
     }
 
-    fn find_unfit_mtu(&mut self, record: &AttachmentRecord) -> Option<Drift> {
+    fn find_mtu_drift_from_bridge_limits(&mut self, record: &AttachmentRecord) -> Option<Drift> {
         let ctx = self.ctx;
         let fitted = if self.dumps_all_links {
-            self.mtu_fits.find_refitted(ctx, record)?
-        } else if record.kind.has_host_end()
-            && (self.lists_bridge_ports || may_need_refit(ctx, record).ok()?)
+            self.mtu_fits.find_record_with_mtus_fitting_bridge(ctx, record)?
+        } else if record.kind.is_kind_with_veth_end_on_host()
+            && (self.lists_bridge_ports || attachment_mtu_may_need_change(ctx, record).ok()?)
         {
-            refit_to_bridge(ctx, &mut ctx.open_host_netlink().ok()?, record)?
+            copy_record_with_mtus_fitting_bridge(ctx, &mut ctx.open_host_netlink().ok()?, record)?
         } else {
             return None;
         };
@@ -263,7 +267,7 @@ impl<'a> DriftChecker<'a> {
 
     /// Returns the record of the attachment's network, which is read once however many attachments
     /// it has. `None` means that the attachment has no network, or that the record was not found.
-    fn read_network(&mut self, record: &AttachmentRecord) -> Option<&NetworkRecord> {
+    fn read_network_record_cached(&mut self, record: &AttachmentRecord) -> Option<&NetworkRecord> {
         let name = record.network.clone()?;
         let read = || inherited_settings::read_attachment_network_record(self.ctx, record);
         self.networks.entry(name).or_insert_with(read).as_ref()
@@ -325,7 +329,7 @@ impl<'a> DriftChecker<'a> {
     }
 }
 
-fn compare_with_network(
+fn find_drift_from_network_settings(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -427,7 +431,7 @@ fn read_target_snapshot(
     } else {
         DockerDnsRejectTableState::default()
     };
-    let access_guard = if records.iter().any(container_guard::affects_guard) {
+    let access_guard = if records.iter().any(container_guard::attachment_may_need_filter_rules) {
         GuardTableState::read(&resolved_target.netns)?
     } else {
         GuardTableState::default()
@@ -507,12 +511,12 @@ pub fn repair_attachment_and_renewer(
     {
         crate::change::network_dns::set_up_nameservers(ctx, &mut stored_record);
     }
-    renewer_process::restart_if_needed(ctx, &record.owner, rebuild)?;
+    renewer_process::restart_renewer_if_missing(ctx, &record.owner, rebuild)?;
 
     // Last, apply any change of the network's settings to the repaired record, unless it was
     // detached meanwhile.
     match ctx.registry()?.attachment(&record.owner)? {
-        Some(repaired) => network_change::sync_member_with_network(ctx, &repaired),
+        Some(repaired) => network_change::sync_attachment_with_its_network(ctx, &repaired),
         None => Ok(()),
     }
 }
@@ -534,8 +538,14 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
 
     let records = ctx.registry()?.attachment_list_of_target(&record.owner.target)?.records;
     let mut open_target = OpenTarget::open_for_record(ctx, &resolved_target, &record)?;
-    repair::repair_attachment(ctx, &mut open_target, &record, &records, NetAdminRepairMode::Skip)
-        .map(drop)
+    repair::repair_attachment(
+        ctx,
+        &mut open_target,
+        &record,
+        &records,
+        NetAdminContainerRepairMode::Skip,
+    )
+    .map(drop)
 }
 
 /// Finishes or undoes an interrupted command, and returns the record that remains. Returns `None` if

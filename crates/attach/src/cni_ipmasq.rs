@@ -22,7 +22,7 @@ pub fn lock_ipmasq_networks(ctx: &Context) -> Result<FileLock> {
 
 pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let record = ctx.registry()?.network_record(name)?;
-    Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))
+    Ok(record.as_ref().is_some_and(NetworkRecord::is_network_used_by_cni))
 }
 
 /// Ensures that a network exists and does NAT for the subnets of `gateways`, each of which is an
@@ -53,7 +53,7 @@ fn register_network(
 ) -> Result<()> {
     // Several hosts share the store, and each of them would give the new network's gateway address
     // to its own bridge. That decision is left to the user.
-    if ctx.records.has_other_hosts_records() {
+    if ctx.records.is_store_assumed_to_have_all_hosts() {
         let message = format!("network `{name}` would get its gateway on every host of the store");
         return Err(Error::conflict(message).with_hint(format!(
             "if that is intended: {}",
@@ -64,7 +64,8 @@ fn register_network(
     let mut spec =
         NetworkSpec { bridge: Some(bridge.clone()), nat: true, ..NetworkSpec::default() };
     add_missing_subnets(&mut spec, gateways);
-    network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER]).map(drop)
+    network::register_network_for_container_engine(ctx, name, spec, &[NetworkRecord::CNI_USER])
+        .map(drop)
 }
 
 fn extend_network(
@@ -79,7 +80,7 @@ fn extend_network(
         return Ok(());
     }
     // A container's start must not change a network that was not registered for `ipMasq`.
-    if !existing.is_for_cni() {
+    if !existing.is_network_used_by_cni() {
         let message = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(message).with_hint(format!(
             "set it to false, or register the network with --nat: see `{}`",
@@ -121,7 +122,7 @@ pub fn unregister_unused_networks(ctx: &Context) -> Result<()> {
         return Ok(());
     };
 
-    let mut ipmasq_networks = registry.network_record_results()?;
+    let mut ipmasq_networks = registry.list_networks_with_decode_errors()?;
     ipmasq_networks.retain(|(_, record)| {
         record.as_ref().is_ok_and(|record| record.users == [NetworkRecord::CNI_USER])
     });

@@ -21,7 +21,7 @@ use netpipe_spec::{IfName, NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct TargetMissingItsNetwork {
+pub struct NetworkEvictionMarker {
     pub target: Target,
     pub network: NetworkName,
     /// Why the target was evicted, as a message for the user.
@@ -33,7 +33,7 @@ pub struct TargetMissingItsNetwork {
     ifname: Option<IfName>,
 }
 
-impl TargetMissingItsNetwork {
+impl NetworkEvictionMarker {
     /// Returns the command that restarts, and so reconnects, the container. Returns `None` if no
     /// engine connects the container when it starts.
     pub fn format_restart_command(&self) -> Option<String> {
@@ -43,7 +43,10 @@ impl TargetMissingItsNetwork {
     /// Returns the command that deletes this marker, and detaches none of the interfaces that the
     /// target still has, `attached`. Returns `None` if both the removed interface's name and the
     /// network's name would select one of those.
-    pub fn format_accept_command(&self, attached: &[AttachmentRecord]) -> Option<String> {
+    pub fn format_command_to_dismiss_eviction(
+        &self,
+        attached: &[AttachmentRecord],
+    ) -> Option<String> {
         let selects_nothing = |name: &IfName| {
             name.as_str().parse().is_ok_and(|term| {
                 let mut selected = attached.to_vec();
@@ -60,7 +63,11 @@ impl TargetMissingItsNetwork {
 
     /// Returns whether a detach of `name`, which has removed interfaces in `left_networks`, shows
     /// that the user wants the target out of this marker's network. `name` may be the network's.
-    fn is_dismissed_by(&self, name: &IfName, left_networks: &[&NetworkName]) -> bool {
+    fn is_eviction_dismissed_by_detach(
+        &self,
+        name: &IfName,
+        left_networks: &[&NetworkName],
+    ) -> bool {
         self.ifname.as_ref().is_none_or(|ifname| ifname == name)
             || self.network.as_str() == name.as_str()
             || left_networks.contains(&&self.network)
@@ -82,12 +89,12 @@ pub(crate) fn write_eviction_marker(
         return Ok(());
     };
 
-    let marker = TargetMissingItsNetwork {
+    let marker = NetworkEvictionMarker {
         target: record.owner.target.clone(),
         network,
         reason,
         netns_cookie: record.netns_cookie,
-        engine: find_connecting_engine(record).map(str::to_owned),
+        engine: find_engine_that_attaches_at_start(record).map(str::to_owned),
         ifname: Some(record.owner.ifname.clone()),
     };
 
@@ -102,7 +109,7 @@ pub(crate) fn write_eviction_marker(
 /// netpipe's OCI hook.
 ///
 /// `None` means that neither made the link, as after a plain `netpipe attach`.
-fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
+fn find_engine_that_attaches_at_start(record: &AttachmentRecord) -> Option<&str> {
     if let Some(membership) = &record.engine_network
         && let Some((engine, _)) = membership.engine_and_name()
     {
@@ -117,7 +124,7 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
     Some(record.engine_program().as_str())
 }
 
-fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
+fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, NetworkEvictionMarker)> {
     let Ok(entries) = fs::read_dir(eviction_markers_dir_path(ctx)) else {
         return Vec::new();
     };
@@ -136,7 +143,7 @@ fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork
 
 /// Returns the markers whose network namespace still exists and still has no link in the marker's
 /// network.
-pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
+pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<NetworkEvictionMarker>> {
     // `find_path_by_cookie` reuses a scan of all namespaces that began after `since`, so the loop
     // scans at most once.
     let since = Instant::now();
@@ -156,7 +163,7 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetw
 /// Returns the paths of a target's marker files that a detach on purpose makes obsolete. That
 /// detach has removed the attachments `removed`. If it was limited to `ifname`, the markers of
 /// other interfaces are left out.
-pub(crate) fn list_dismissed_markers(
+pub(crate) fn list_eviction_markers_ended_by_detach(
     ctx: &Context,
     target: &Target,
     ifname: Option<&IfName>,
@@ -177,7 +184,10 @@ pub(crate) fn list_dismissed_markers(
     let mut dismissed = Vec::new();
     for (path, marker) in markers {
         let is_of_target = marker.target == *target || marker.target == *canonical_name;
-        if is_of_target && ifname.is_none_or(|name| marker.is_dismissed_by(name, &left_networks)) {
+        if is_of_target
+            && ifname
+                .is_none_or(|name| marker.is_eviction_dismissed_by_detach(name, &left_networks))
+        {
             dismissed.push(path);
         }
     }
@@ -193,7 +203,7 @@ mod tests {
         let shop: NetworkName = "shop".parse().unwrap();
         let lab: NetworkName = "lab".parse().unwrap();
         let name = |text: &str| text.parse::<IfName>().unwrap();
-        let marker = TargetMissingItsNetwork {
+        let marker = NetworkEvictionMarker {
             target: Target::Container("web".into()),
             network: shop.clone(),
             reason: String::new(),
@@ -202,11 +212,11 @@ mod tests {
             ifname: Some(name("eth1")),
         };
 
-        assert!(!marker.is_dismissed_by(&name("eth2"), &[&lab]));
-        assert!(!marker.is_dismissed_by(&name("eht1"), &[]));
-        assert!(marker.is_dismissed_by(&name("eth1"), &[]));
-        assert!(marker.is_dismissed_by(&name("shop"), &[]));
+        assert!(!marker.is_eviction_dismissed_by_detach(&name("eth2"), &[&lab]));
+        assert!(!marker.is_eviction_dismissed_by_detach(&name("eht1"), &[]));
+        assert!(marker.is_eviction_dismissed_by_detach(&name("eth1"), &[]));
+        assert!(marker.is_eviction_dismissed_by_detach(&name("shop"), &[]));
         // After the eviction, the target has joined the network again as `eth3`.
-        assert!(marker.is_dismissed_by(&name("eth3"), &[&shop]));
+        assert!(marker.is_eviction_dismissed_by_detach(&name("eth3"), &[&shop]));
     }
 }

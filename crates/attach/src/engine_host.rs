@@ -41,7 +41,7 @@ pub fn load_ipam_network_for_request(
     ctx: &Context,
     request: &AttachRequest,
 ) -> Result<(NetworkName, NetworkSpec)> {
-    let networks = ctx.registry()?.readable_networks()?;
+    let networks = ctx.registry()?.list_decodable_networks()?;
     let name = match &request.network {
         Some(name) => name.clone(),
         None => {
@@ -73,7 +73,7 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
     let used = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     let pool = AddressPool { sibling_spaces: &other_spaces, ..AddressPool::new(name, spec, used) };
     let earlier_attempts = 0;
-    pool.find_free_addresses(&registry, earlier_attempts).map(drop)
+    pool.choose_one_free_ip_per_subnet(&registry, earlier_attempts).map(drop)
 }
 
 /// Fails with a conflict if a subnet has no free address, unless a new attachment could reclaim an

@@ -40,7 +40,7 @@ const FULL_CONTAINER_ID_LEN: usize = 64;
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
 pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
-    promiscuous::note_flag_before_attach(ctx, request)?;
+    promiscuous::write_marker_if_enabling_promiscuous(ctx, request)?;
 
     // Records are looked up by interface name, so without one there is no earlier record to look
     // for.
@@ -208,7 +208,7 @@ fn take_over_previous_record(
     }
 
     let record_by_container_id = find_record_of_renamed_container(ctx, &owner.ifname)?;
-    match free_name_if_holder_runs(ctx, &record_under_name)? {
+    match rekey_running_container_holding_name(ctx, &record_under_name)? {
         NameHolder::RenamedToId => Ok(record_by_container_id),
         // The container was replaced by a new one of the same name, which has no record of its own
         // and so inherits the old one.
@@ -217,16 +217,16 @@ fn take_over_previous_record(
             // This container has its own record under another name, as when both containers were
             // renamed before a reboot. Move the other container's record to its id, so that each
             // container finds its own record.
-            rename_to_id_or_detach(ctx, &record_under_name)?;
+            rekey_record_to_container_id_or_detach(ctx, &record_under_name)?;
             Ok(record_by_container_id)
         }
     }
 }
 
 /// Frees the name of a record whose container is gone. Detaches it if it has no container id.
-fn rename_to_id_or_detach(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+fn rekey_record_to_container_id_or_detach(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match record_to_container_id_target(record)? {
-        Some(target) => change_record_key(ctx, record, target).map(drop),
+        Some(target) => move_record_to_other_target_name(ctx, record, target).map(drop),
         None => detach_by_record(ctx, record),
     }
 }
@@ -272,7 +272,10 @@ enum NameHolder {
 
 /// Frees a container name that another container's record uses, if that container is still running.
 /// Fails if the container is stopped, or if it is running and the record has no container id.
-fn free_name_if_holder_runs(ctx: &Context, record: &AttachmentRecord) -> Result<NameHolder> {
+fn rekey_running_container_holding_name(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<NameHolder> {
     let resolved_target = match target_state::query_for_record(ctx, record)? {
         TargetState::Here(resolved_target) => resolved_target,
         TargetState::Stopped => return Err(name_taken_by_container_error(&record.owner)),
@@ -330,7 +333,7 @@ pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &Attac
 
 /// Stores a record under another container name or id, and returns the new record. The link's owner
 /// mark stays as it is.
-fn change_record_key(
+fn move_record_to_other_target_name(
     ctx: &Context,
     record: &AttachmentRecord,
     target: Target,
@@ -348,7 +351,7 @@ pub fn rekey_record_and_update_link_mark(
     resolved_target: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
-    let renamed = change_record_key(ctx, record, target)?;
+    let renamed = move_record_to_other_target_name(ctx, record, target)?;
     let mut open_target =
         OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(record))?;
     open_target.executor(ctx).run_steps(&[owner_mark_step_after_rename(record, &renamed)])
@@ -404,7 +407,9 @@ fn attach_with_previous_addresses(
         && previous.vlan == request.port_vlan();
     let lease_source = reuses_leases.then_some(previous);
 
-    if is_same_network && let Some(pinned_request) = pin_previous_addresses(request, previous) {
+    if is_same_network
+        && let Some(pinned_request) = copy_request_with_previous_addresses(request, previous)
+    {
         match attach::attach_with_previous_leases(ctx, &pinned_request, lease_source) {
             // The conflict may be that another container, starting concurrently, has taken a
             // previous address. Go on with the addresses as requested.
@@ -430,7 +435,7 @@ fn rejoins_same_network(
 ///
 /// `None` means that the request stays as it is: there are no previous addresses, the request has
 /// no `auto`, or it names an address that the container did not have.
-fn pin_previous_addresses(
+fn copy_request_with_previous_addresses(
     request: &AttachRequest,
     previous: &AttachmentRecord,
 ) -> Option<AttachRequest> {
@@ -453,7 +458,7 @@ fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
 
 fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
-    let ctx = &context_for_record_name(ctx, record);
+    let ctx = &build_context_for_recorded_container(ctx, record);
     let _lock = ctx.lock_target(target)?;
     // `record` was read before the lock was taken, so another container may have got the name
     // since.
@@ -463,11 +468,11 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
 
 /// Returns a context whose plugin call is for the record's name and sandbox. That differs from `ctx`
 /// if the record is stored under another container name than the call uses.
-fn context_for_record_name(ctx: &Context, record: &AttachmentRecord) -> Context {
-    if let Some(call) = ctx.origin.driver_call()
+fn build_context_for_recorded_container(ctx: &Context, record: &AttachmentRecord) -> Context {
+    if let Some(call) = ctx.origin.as_network_driver_call()
         && call.target != record.owner.target
     {
-        return ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
+        return ctx.clone_with_request_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: record.owner.target.clone(),
             sandbox: record.sandbox.clone(),
             ..call.clone()
@@ -543,7 +548,7 @@ pub fn detach_containers_gone_from_engine(
 
         // The disconnect needs a context that looks as if the engine had called about this very
         // container.
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
+        let ctx = &ctx.clone_with_request_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),
             network: membership.clone(),

@@ -14,7 +14,7 @@ use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::LinkKind;
-use netpipe_tenants::ipam::member_settings::can_follow_tenant;
+use netpipe_tenants::ipam::member_settings::can_attachment_adopt_tenant_change;
 
 /// Removes the attachment if it is on a tenant's network, and that network was deleted or another
 /// host now owns its address. Both conditions are checked under the attachment's lock.
@@ -42,7 +42,10 @@ pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
 }
 
 /// Returns whether the stored network still belongs to the tenant that the attachment joined.
-fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
+fn is_network_still_in_attachment_tenant(
+    network: &NetworkRecord,
+    record: &AttachmentRecord,
+) -> bool {
     // A network without a router belongs to no tenant. So it is not the network that the attachment
     // joined, but a new one with the same name.
     let Some(tenant_number) = network.router else {
@@ -63,11 +66,14 @@ fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> b
 
 /// Returns the reason why an attachment must be removed, or `None` if it may stay. Also returns
 /// `None` outside a fabric, for another host's attachment, and while the store is unreachable.
-pub fn explain_lost_address_or_network(
+pub fn find_eviction_reason_by_attachment_id(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<Option<String>> {
-    if ctx.fabric_overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
+    if ctx.local_fabric_overlay_config().is_none()
+        || owner.host != ctx.host
+        || ctx.records.is_offline()
+    {
         return Ok(None);
     }
 
@@ -86,7 +92,8 @@ fn find_eviction_reason(ctx: &Context, record: &AttachmentRecord) -> Result<Opti
     let network = registry.network_record(name)?;
     // After the rollback of a VLAN's first tenant, the attachment follows in place.
     let may_stay = |network: NetworkRecord| {
-        is_network_of_record(&network, record) || can_follow_tenant(record, &network.spec)
+        is_network_still_in_attachment_tenant(&network, record)
+            || can_attachment_adopt_tenant_change(record, &network.spec)
     };
     if !network.is_some_and(may_stay) {
         let reason = format!("network `{name}` of tenant `{tenant}` was removed");

@@ -60,24 +60,24 @@ pub fn check_ports_against_other_hosts(
     let mut new_ports = ports.to_vec();
     // When a second backend of a service publishes the same fabric port, the service owns that port
     // already, and there is nothing new to check.
-    new_ports.retain(|mapping| !needs_no_new_claim(mapping, service, &claims));
+    new_ports.retain(|mapping| !is_fabric_port_already_claimed(mapping, service, &claims));
 
     reject_ports_used_by_netpipe(ctx, &new_ports)?;
-    if ctx.fabric_overlay().is_some() {
+    if ctx.local_fabric_overlay_config().is_some() {
         check_new_ports_in_fabric(ctx, &new_ports, service, claims)?;
     }
     Ok(new_ports)
 }
 
-fn needs_no_new_claim(
+fn is_fabric_port_already_claimed(
     mapping: &PortMapping,
     service: Option<&ServiceId>,
     claims: &FabricPortClaims,
 ) -> bool {
-    mapping.fabric && list_missing_claims(&[*mapping], service, claims).is_empty()
+    mapping.fabric && list_missing_fabric_port_claims(&[*mapping], service, claims).is_empty()
 }
 
-fn list_missing_claims(
+fn list_missing_fabric_port_claims(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
     claims: &FabricPortClaims,
@@ -110,8 +110,8 @@ fn check_new_ports_in_fabric(
     reject_ports_published_elsewhere(ctx, &possible_conflicts, service)?;
 
     // The limit applies to the stored claims together with those that are about to be added.
-    let mut all_claims = list_missing_claims(new_ports, service, &claims);
-    all_claims.add_unclaimed(claims);
+    let mut all_claims = list_missing_fabric_port_claims(new_ports, service, &claims);
+    all_claims.merge_claims_for_unclaimed_ports(claims);
     port_claims::check_fabric_port_limit(&all_claims)
 }
 
@@ -134,7 +134,7 @@ fn reject_ports_published_by(
     ports: &PortIndex,
     service: Option<&ServiceId>,
 ) -> Result<()> {
-    let other_service = record.published_ports_service_id();
+    let other_service = record.id_of_service_owning_published_ports();
     for other_mapping in &record.publish {
         let clash = ports.find_conflicts(*other_mapping).find(|conflict| {
             let mapping = &conflict.mapping;
@@ -196,7 +196,7 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
     add(PortProtocol::Tcp, fabric.control_port, "the fabric's managers");
     let uses_external_etcd = membership.etcd.is_some();
     if !uses_external_etcd {
-        for port in [fabric.client_port(), fabric.peer_port()] {
+        for port in [fabric.store_client_port(), fabric.store_raft_peer_port()] {
             add(PortProtocol::Tcp, port, "the fabric's store");
         }
     }
@@ -219,7 +219,7 @@ pub(super) fn update_port_claims(
     after: &AttachmentRecord,
 ) -> Result<()> {
     let [old_claims, new_claims] =
-        [before, after].map(|record| FabricPortClaims::from_backends([record]));
+        [before, after].map(|record| FabricPortClaims::port_claims_of_backends([record]));
     if old_claims == new_claims {
         return Ok(());
     }
@@ -262,7 +262,8 @@ pub fn release_and_close_unused_ports(ctx: &Context) -> Result<FabricPortClaims>
 
 /// Restores the fabric port claims of local backends that are missing from the store.
 pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
-    let missing = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
+    let missing =
+        FabricPortClaims::port_claims_of_backends(&port_claims::find_backends_missing_claims(ctx)?);
 
     // Converge even if the restore fails. If both fail, the error from converging is returned.
     let restore_result = port_claims::restore_missing_claims(ctx);

@@ -44,7 +44,12 @@ pub(crate) fn plan_record_matching_network(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    apply_network_settings(ctx, record, network, &list_subnets_needing_address(record, network))
+    copy_record_with_network_settings(
+        ctx,
+        record,
+        network,
+        &list_subnets_needing_address(record, network),
+    )
 }
 
 pub(crate) fn list_subnets_needing_address(
@@ -62,7 +67,7 @@ pub(crate) fn list_subnets_needing_address(
 /// Returns a copy of the attachment's record with the network's current settings, and with
 /// `added_addresses` for new subnets. Returns `None` if nothing changes, if the inherited settings
 /// are unknown, or if the network has moved to another bridge or VLAN.
-fn apply_network_settings(
+fn copy_record_with_network_settings(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -77,8 +82,8 @@ fn apply_network_settings(
     else {
         return Ok(None);
     };
-    let is_up_to_date =
-        inherited.settings == current_settings && !member_settings::can_follow_tenant(record, spec);
+    let is_up_to_date = inherited.settings == current_settings
+        && !member_settings::can_attachment_adopt_tenant_change(record, spec);
     if is_up_to_date || is_on_old_bridge_or_vlan(ctx, record, network)? {
         return Ok(None);
     }
@@ -111,13 +116,13 @@ fn apply_network_settings(
     former_ips.extend(freed.iter().map(IpNetwork::ip));
     updated.inherited = Some(Box::new(inherited));
     if has_new_mtu {
-        mtu::follow_network_mtu(ctx, &mut updated);
+        mtu::set_record_mtus_from_network_mtu(ctx, &mut updated);
     }
     Ok(Some(updated))
 }
 
 fn other_network_requires_port_security(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let networks = ctx.registry()?.readable_networks()?;
+    let networks = ctx.registry()?.list_decodable_networks()?;
     let link_names = &ctx.records.link_names;
     Ok(networks
         .iter()
@@ -196,7 +201,7 @@ pub(crate) fn merge_network_into_record(
     pool.subnets = list_subnets_needing_address(record, &network);
 
     let added = choose_free_ip_per_new_subnet(ctx, record, &pool, lost_races)?;
-    if let Some(updated) = apply_network_settings(ctx, record, &network, &added)? {
+    if let Some(updated) = copy_record_with_network_settings(ctx, record, &network, &added)? {
         *record = updated;
     }
     Ok(())
@@ -234,14 +239,14 @@ fn choose_free_ip_per_new_subnet(
     // A rollback has reserved the former addresses, unless the member was just then giving them up.
     let mut reserved = Vec::new();
     for address in list_former_addresses(record, pool_spec) {
-        if ctx.registry()?.owns_address(record, address.ip())? {
+        if ctx.registry()?.is_attachment_sole_owner_of_ip(record, address.ip())? {
             reserved.push(address);
         }
     }
     if reserved.len() == pool_spec.subnets.len() {
         return Ok(reserved);
     }
-    allocate_and_probe_ips(ctx, record, name, pool_spec, lost_races)
+    choose_and_probe_free_ips(ctx, record, name, pool_spec, lost_races)
 }
 
 fn list_former_addresses(record: &AttachmentRecord, pool_spec: &NetworkSpec) -> Vec<IpNetwork> {
@@ -254,7 +259,10 @@ fn list_former_addresses(record: &AttachmentRecord, pool_spec: &NetworkSpec) -> 
 }
 
 /// Narrows the ranges of `pool_spec` to the member's former addresses, where they allow those.
-fn narrow_to_former_addresses(record: &AttachmentRecord, pool_spec: &NetworkSpec) -> NetworkSpec {
+fn copy_pool_narrowed_to_former_ips(
+    record: &AttachmentRecord,
+    pool_spec: &NetworkSpec,
+) -> NetworkSpec {
     let mut narrowed = pool_spec.clone();
     let ranges = &mut narrowed.ranges;
     for address in list_former_addresses(record, pool_spec) {
@@ -271,7 +279,7 @@ fn narrow_to_former_addresses(record: &AttachmentRecord, pool_spec: &NetworkSpec
 
 /// Finds a free address in each subnet of `pool_spec`. Where a probe is possible and allowed, also
 /// checks that no neighbour uses these addresses.
-fn allocate_and_probe_ips(
+fn choose_and_probe_free_ips(
     ctx: &Context,
     record: &AttachmentRecord,
     name: &NetworkName,
@@ -281,7 +289,7 @@ fn allocate_and_probe_ips(
     // Several networks can share one segment, and an address must be unique on all of it.
 
     let registry = ctx.registry()?;
-    let networks = registry.readable_networks()?;
+    let networks = registry.list_decodable_networks()?;
     let mut other_spaces = address::list_segment_address_spaces(
         ctx,
         &networks,
@@ -312,16 +320,16 @@ fn allocate_and_probe_ips(
         ..AddressPool::new(name, pool_spec, &used_ips)
     };
     let former_pool = AddressPool {
-        network: &narrow_to_former_addresses(record, pool_spec),
+        network: &copy_pool_narrowed_to_former_ips(record, pool_spec),
         reusing_owner: Some(&record.owner),
         ..pool
     };
     let chosen = if former_pool.network != pool_spec
-        && let Ok(former) = former_pool.find_free_addresses(&registry, lost_races)
+        && let Ok(former) = former_pool.choose_one_free_ip_per_subnet(&registry, lost_races)
     {
         former
     } else {
-        pool.find_free_addresses(&registry, lost_races)?
+        pool.choose_one_free_ip_per_subnet(&registry, lost_races)?
     };
 
     // Skip the probe if the attach point cannot be resolved, as for a NIC that has moved off the
@@ -398,7 +406,9 @@ pub(crate) fn describe_inherited_changes(
         parts.push(format!("{negation}port security"));
     }
 
-    if after.follows_network_mtu() && after.network_mtu() != before.network_mtu() {
+    if after.follows_network_mtu()
+        && after.last_inherited_network_mtu() != before.last_inherited_network_mtu()
+    {
         parts.push(format!("the MTU {}", after.mtu));
     }
     match after.network_dns_servers() {

@@ -29,7 +29,7 @@ pub fn may_change_settings(command: &[OsString]) -> bool {
 
 /// Runs `command` under the locks of the namespace's attachments, so that no repair sees its changes
 /// before they are recorded.
-pub fn run_and_record_edits(
+pub fn run_ip_or_tc_and_record_edits(
     ctx: &Context,
     target: &ResolvedTarget,
     command: &[OsString],
@@ -119,7 +119,7 @@ pub(crate) fn drop_edits_of_changed_settings(
     let mut edits = std::mem::take(&mut record.iproute_edits);
     let records = [previous, &*record];
     edits.routes.retain(|edit| {
-        let [old, new] = records.map(|record| describe_route_settings(record, edit));
+        let [old, new] = records.map(|record| collect_settings_of_edited_route(record, edit));
         old == new
     });
     edits.deleted_rules.retain(|rule| {
@@ -142,7 +142,7 @@ struct RouteSettings {
     is_own_subnet: bool,
 }
 
-fn describe_route_settings(record: &AttachmentRecord, edit: &RouteEdit) -> RouteSettings {
+fn collect_settings_of_edited_route(record: &AttachmentRecord, edit: &RouteEdit) -> RouteSettings {
     let RouteEdit { destination, table, .. } = *edit;
     let is_default = destination.prefix() == 0;
     let mut routes = record.routes.clone();

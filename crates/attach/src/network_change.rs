@@ -29,7 +29,7 @@ use netpipe_tenants::ipam::{member_settings, network_update};
 ///
 /// Rolls everything back on failure. The attachments in `moving` are skipped: the caller moves them
 /// to the network's new bridge or VLAN. The caller must hold no lock.
-pub fn update_network_and_members(
+pub fn update_network_and_its_attachments(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -37,15 +37,17 @@ pub fn update_network_and_members(
     moving: &[AttachmentId],
 ) -> Result<()> {
     // Check the routes of all members first, so that the last one does not undo the others' updates.
-    for member in list_local_members(ctx, name)? {
+    for member in list_local_attachments_in_network(ctx, name)? {
         if let Some(planned) = plan_record_matching_network(ctx, &member, after)? {
             reject_subnets_routed_in_container(ctx, &member, &planned).map_err(|error| {
-                add_member_prefix(error, &member.owner).with_hint("nothing has changed")
+                prefix_error_with_attachment_id(error, &member.owner)
+                    .with_hint("nothing has changed")
             })?;
         }
     }
 
-    let update_members = |ctx: &Context| update_all_members(ctx, name, Some(&before.spec));
+    let update_members =
+        |ctx: &Context| update_local_attachments_of_network(ctx, name, Some(&before.spec));
     network_update::replace_network_and_update_members(
         ctx,
         name,
@@ -65,20 +67,20 @@ pub fn update_network_and_members(
     if before.spec.subnets != after.spec.subnets
         || network_update::change_affects_attachments(&before.spec, &after.spec)
     {
-        warn_of_outdated_members(ctx, name, before);
+        warn_of_outdated_attachments(ctx, name, before);
     }
     Ok(())
 }
 
 /// Returns one line of text for each attachment on this host that would be updated in place to
 /// match `network`, or whose update is unfinished. The `leaving` ones are detached first.
-pub fn describe_member_updates(
+pub fn describe_planned_attachment_updates(
     ctx: &Context,
     name: &NetworkName,
     network: &NetworkRecord,
     leaving: &[AttachmentId],
 ) -> Result<Vec<String>> {
-    let mut members = list_local_members(ctx, name)?;
+    let mut members = list_local_attachments_in_network(ctx, name)?;
     members.retain(|member| !leaving.contains(&member.owner));
 
     let mut lines = Vec::new();
@@ -105,21 +107,24 @@ fn has_unfinished_update(member: &AttachmentRecord) -> bool {
 }
 
 pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> Result<()> {
-    update_all_members(ctx, name, None)
+    update_local_attachments_of_network(ctx, name, None)
 }
 
-fn list_local_members(ctx: &Context, name: &NetworkName) -> Result<Vec<AttachmentRecord>> {
+fn list_local_attachments_in_network(
+    ctx: &Context,
+    name: &NetworkName,
+) -> Result<Vec<AttachmentRecord>> {
     ctx.registry()?.find_attachments(&[AttachmentFilter::Network(name)])
 }
 
-fn add_member_prefix(error: Error, member: &AttachmentId) -> Error {
+fn prefix_error_with_attachment_id(error: Error, member: &AttachmentId) -> Error {
     let AttachmentId { target, ifname, .. } = member;
     error.with_prefix(&format!("`{ifname}` of `{target}` cannot be updated"))
 }
 
 /// Updates a network's attachments on this host to match the stored network. `before` is the network
 /// from before the caller's change, if it makes one.
-fn update_all_members(
+fn update_local_attachments_of_network(
     ctx: &Context,
     name: &NetworkName,
     before: Option<&NetworkSpec>,
@@ -130,27 +135,29 @@ fn update_all_members(
 
     // Sort the members, so that new addresses are allocated in the same order as the existing
     // addresses.
-    let mut members = list_local_members(ctx, name)?;
+    let mut members = list_local_attachments_in_network(ctx, name)?;
     members.sort_by_key(|record| record.addresses.first().map(IpNetwork::ip));
     for listed in &members {
-        let update = || match read_settled_member(ctx, listed, &network.spec)? {
-            Some(member) => update_one_member(ctx, &member, &network, before),
+        let update = || match read_attachment_after_running_commands(ctx, listed, &network.spec)? {
+            Some(member) => update_one_attachment_to_match_network(ctx, &member, &network, before),
             None => Ok(()),
         };
-        update().map_err(|error| add_member_prefix(error, &listed.owner))?;
+        update().map_err(|error| prefix_error_with_attachment_id(error, &listed.owner))?;
     }
     Ok(())
 }
 
 /// Returns the member's record once no command works on it with the network's earlier settings, or
 /// `None` if it has left.
-fn read_settled_member(
+fn read_attachment_after_running_commands(
     ctx: &Context,
     listed: &AttachmentRecord,
     network: &NetworkSpec,
 ) -> Result<Option<AttachmentRecord>> {
     let mut settings_in_use = std::iter::once(listed).chain(listed.replaces.as_deref());
-    if settings_in_use.all(|record| member_settings::has_settings_of(record, network)) {
+    if settings_in_use
+        .all(|record| member_settings::has_inherited_current_network_settings(record, network))
+    {
         return Ok(Some(listed.clone()));
     }
 
@@ -159,7 +166,7 @@ fn read_settled_member(
     Ok(member.filter(|member| member.network == listed.network))
 }
 
-fn update_one_member(
+fn update_one_attachment_to_match_network(
     ctx: &Context,
     member: &AttachmentRecord,
     network: &NetworkRecord,
@@ -174,19 +181,19 @@ fn update_one_member(
     if planned_record.is_none() && !has_unfinished_update(member) {
         return Ok(());
     }
-    update_member_with_retries(ctx, member, before)?;
+    update_attachment_retrying_ip_conflicts(ctx, member, before)?;
 
     if (member.network_dns_servers() != network.spec.dns || has_unfinished_update(member))
         && let Some(mut updated) = ctx.registry()?.attachment(&member.owner)?
     {
-        network_dns::deliver_servers(ctx, &mut updated);
+        network_dns::apply_network_dns_servers_to_container(ctx, &mut updated);
     }
     Ok(())
 }
 
 /// Updates an attachment to match its network. Tries again if another attachment has just taken the
 /// chosen address, or if the address first had to be probed on the link.
-fn update_member_with_retries(
+fn update_attachment_retrying_ip_conflicts(
     ctx: &Context,
     member: &AttachmentRecord,
     before: Option<&NetworkSpec>,
@@ -209,7 +216,7 @@ fn update_member_with_retries(
         });
         let error = match result {
             Ok(Some(mut updated)) => {
-                resolv_conf::follow_tenant(ctx, member, &mut updated);
+                resolv_conf::update_nameserver_after_tenant_change(ctx, member, &mut updated);
                 return Ok(());
             }
             Ok(None) => return Ok(()),
@@ -285,8 +292,13 @@ fn reject_subnets_routed_in_container(
         return Ok(());
     }
 
-    let check_no_overlap =
-        |address| netns_state.check_address_free(address, &member.owner.ifname, member.same_subnet);
+    let check_no_overlap = |address| {
+        netns_state.reject_address_or_subnet_in_use(
+            address,
+            &member.owner.ifname,
+            member.same_subnet,
+        )
+    };
     for new in grown_addresses {
         // Skip a subnet that already overlapped before the change: a later interface may share that
         // subnet on purpose.
@@ -303,7 +315,10 @@ fn reject_subnets_routed_in_container(
 
 /// Makes one attachment match its network. Fails if the network has moved to another bridge or
 /// VLAN.
-pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord) -> Result<()> {
+pub(crate) fn sync_attachment_with_its_network(
+    ctx: &Context,
+    member: &AttachmentRecord,
+) -> Result<()> {
     let network = inherited_settings::read_attachment_network_record(ctx, member);
     let Some((name, network)) = member.network.as_ref().zip(network) else {
         return Ok(());
@@ -317,11 +332,11 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
                 command!("netpipe attach", target, format!("net:{name}"), "-i", ifname, "--exact")
             )));
     }
-    update_one_member(ctx, member, &network, None)
+    update_one_attachment_to_match_network(ctx, member, &network, None)
 }
 
-fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
-    if let Err(error) = try_warn_of_outdated_members(ctx, name, before) {
+fn warn_of_outdated_attachments(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
+    if let Err(error) = try_warn_of_outdated_attachments(ctx, name, before) {
         ctx.warn(format!("cannot check the members of `{name}`: {error}"));
     }
 }
@@ -339,7 +354,7 @@ struct OutdatedMembers {
     new_resolver: BTreeSet<String>,
 }
 
-fn find_outdated_members(
+fn find_attachments_with_old_settings(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -350,7 +365,9 @@ fn find_outdated_members(
     let old_settings = (&before.spec).into();
 
     let mut outdated = OutdatedMembers::default();
-    for member in network_update::list_affected_members(ctx, name, before, &network.spec)? {
+    for member in
+        network_update::list_attachments_affected_by_change(ctx, name, before, &network.spec)?
+    {
         let target = member.owner.target.to_string();
         // A container uses its network's gateway as its DNS server, so a new gateway is a new
         // server.
@@ -359,7 +376,7 @@ fn find_outdated_members(
         let has_new_servers = before.spec.dns != network.spec.dns
             && !network.spec.is_managed()
             && !member.is_docker_endpoint();
-        let gains_tenant = before.spec.gains_tenant_in_place(&network.spec);
+        let gains_tenant = before.spec.is_same_vlan_gaining_tenant(&network.spec);
         if member.container.is_some()
             && (obsolete_gateway.is_some() || has_new_servers || gains_tenant)
         {
@@ -393,7 +410,7 @@ fn find_outdated_members(
     Ok(outdated)
 }
 
-fn try_warn_of_outdated_members(
+fn try_warn_of_outdated_attachments(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -402,7 +419,7 @@ fn try_warn_of_outdated_members(
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
     };
-    let outdated = find_outdated_members(ctx, name, before, &network)?;
+    let outdated = find_attachments_with_old_settings(ctx, name, before, &network)?;
 
     let warn_of = |names: BTreeSet<String>, message: &str| {
         if !names.is_empty() {

@@ -24,10 +24,10 @@ pub(crate) fn find_port_clash<'r>(
 ) -> Option<PortClash<'r>> {
     let requested: PortIndex = ports.iter().collect();
     for record in records {
-        let other_service = record.published_ports_service_id();
+        let other_service = record.id_of_service_owning_published_ports();
         for other in &record.publish {
             let clash = requested.find_conflicts(*other).find(|conflict| {
-                has_family_of_port(record, &conflict.mapping)
+                has_ip_family_of_port_mapping(record, &conflict.mapping)
                     && !may_share_host_port(
                         &conflict.mapping,
                         service,
@@ -44,14 +44,19 @@ pub(crate) fn find_port_clash<'r>(
 }
 
 /// Removes the ports that the attachment publishes, with no exception for sharing within a service.
-pub(crate) fn drop_ports_of_attachment(ports: &mut Vec<PortMapping>, record: &AttachmentRecord) {
+pub(crate) fn exclude_ports_published_by_attachment(
+    ports: &mut Vec<PortMapping>,
+    record: &AttachmentRecord,
+) {
     let published: PortIndex = record.publish.iter().collect();
-    ports.retain(|port| !(has_family_of_port(record, port) && published.conflicts_with(port)));
+    ports.retain(|port| {
+        !(has_ip_family_of_port_mapping(record, port) && published.conflicts_with(port))
+    });
 }
 
 /// Returns whether the attachment has an address of the mapping's IP family, without which it
 /// publishes nothing there. A mapping without a host address matches every attachment.
-fn has_family_of_port(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
+fn has_ip_family_of_port_mapping(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
     mapping.address.is_none()
         || record.addresses.iter().any(|address| mapping.covers_ip_family(address.is_ipv6()))
 }
@@ -99,14 +104,14 @@ impl<'r> PublishedPorts<'r> {
         let is_other = |record: &&AttachmentRecord| Some(&record.owner) != own_id;
         for mapping in ports {
             let Some(conflict) = self.index.find_conflicts(*mapping).find(|conflict| {
-                let other_service = conflict.owner.published_ports_service_id();
+                let other_service = conflict.owner.id_of_service_owning_published_ports();
                 !may_share_host_port(mapping, service, &conflict.mapping, other_service.as_ref())
             }) else {
                 continue;
             };
 
             let record = conflict.owner;
-            if !is_other(&record) || !has_family_of_port(record, mapping) {
+            if !is_other(&record) || !has_ip_family_of_port_mapping(record, mapping) {
                 // This port is no obstacle, but in the index it may hide one that is.
                 let others = self.records.iter().filter(is_other);
                 return reject_ports_of_other_attachments(ctx, ports, service, others);
@@ -132,14 +137,14 @@ fn port_clash_error(
     let PortClash { record, port, protocol } = *clash;
 
     let is_fabric_wide = record.has_fabric_ports() || ports.iter().any(|mapping| mapping.fabric);
-    let mut error = if is_fabric_wide && ctx.fabric_overlay().is_some() {
+    let mut error = if is_fabric_wide && ctx.local_fabric_overlay_config().is_some() {
         port_claims::published_port_taken_error(protocol, port, record)
     } else {
         port_in_use_error(port, protocol, &port_claims::describe_attachment(record))
     };
     // The owner of the port is a backend of the same service, so the two could share the port if
     // they published it in the same way.
-    if service.is_some() && record.published_ports_service_id().as_ref() == service {
+    if service.is_some() && record.id_of_service_owning_published_ports().as_ref() == service {
         error = error.with_hint(
             "or publish it as that backend does: the same address, or both with `fabric:`",
         );

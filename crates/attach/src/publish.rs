@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::port_clashes::{
-    drop_ports_of_attachment, port_in_use_error, reject_ports_of_other_attachments,
+    exclude_ports_published_by_attachment, port_in_use_error, reject_ports_of_other_attachments,
 };
 use crate::{fabric_port, record_update};
 use netpipe_base::{Error, Result};
@@ -52,13 +52,13 @@ pub(super) fn lock_and_check_ports(
         return Ok(None);
     }
 
-    let service = record.published_ports_service_id();
+    let service = record.id_of_service_owning_published_ports();
     fabric_port::validate_fabric_ports(&record.publish, service.as_ref())?;
     let lock = ctx.lock_routes()?;
     // If the service changes, check all ports again, because they are now shared with different
     // attachments.
     let existing_ports = match existing {
-        Some(existing) if existing.published_ports_service_id() == service => {
+        Some(existing) if existing.id_of_service_owning_published_ports() == service => {
             existing.publish.as_slice()
         }
         _ => &[],
@@ -87,7 +87,7 @@ pub fn check_network_can_publish_ports(
     }
 
     PortMapping::validate_list(ports)?;
-    if let Some(spec) = network.filter(|spec| spec.is_tenant_segment())
+    if let Some(spec) = network.filter(|spec| spec.is_tenant_layer2_network())
         && let Some(port) = ports.iter().find(|mapping| mapping.fabric)
     {
         let message = format!(
@@ -96,7 +96,7 @@ pub fn check_network_can_publish_ports(
         );
         return Err(Error::usage(message)
             .with_hint("omit `fabric:` to publish it on this host")
-            .with_hint(spec.routed_network_hint("services")));
+            .with_hint(spec.hint_to_use_routed_network("services")));
     }
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
@@ -131,7 +131,7 @@ pub fn check_network_can_publish_ports(
 
 /// Drops, with a warning, the ports bound to a host address of a family that the network lacks. An
 /// engine passes the same port list for all networks of a container.
-fn drop_ports_of_missing_family(
+fn drop_ports_of_missing_ip_family(
     ctx: &Context,
     ports: &mut Vec<PortMapping>,
     subnets: &[IpNetwork],
@@ -165,11 +165,11 @@ pub fn select_ports_for_network(
         // Another interface of the same container may have got the port already. The engine's
         // container ids are compared, because an earlier container may have had the same name.
         if record_container == container && record.owner.ifname != *ifname {
-            drop_ports_of_attachment(&mut ports, &record);
+            exclude_ports_published_by_attachment(&mut ports, &record);
         }
     }
 
-    drop_ports_of_missing_family(ctx, &mut ports, &network.subnets);
+    drop_ports_of_missing_ip_family(ctx, &mut ports, &network.subnets);
     Ok(ports)
 }
 
@@ -241,7 +241,8 @@ fn allows_nonlocal_bind(ip: IpAddr) -> bool {
 /// Rejects ports that a socket on the host already uses, and host addresses that the host does not
 /// have. If the calling engine binds the ports itself, sockets are checked only for fabric ports.
 pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
-    let engine_binds_ports = ctx.origin.driver_call().is_some_and(|call| call.binds_ports);
+    let engine_binds_ports =
+        ctx.origin.as_network_driver_call().is_some_and(|call| call.binds_ports);
     let mut host = ctx.open_host_netlink()?;
     let mut checked_ips = HashSet::new();
     let mut bound_ports = BTreeMap::new();
@@ -297,7 +298,7 @@ fn check_can_publish_on_ip(
         .with_hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
     }
 
-    let host_attachments = host_member::compare::list_host_attachments(ctx)?;
+    let host_attachments = host_member::compare::list_attachments_of_host_itself(ctx)?;
     if host_attachments.iter().any(|record| record.has_address(record.network.as_ref(), ip)) {
         return Err(Error::usage(format!(
             "port {mapping} cannot be published: {ip} is the host's address in a tenant's network"
@@ -350,9 +351,9 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
         let overlaps = record.publish.iter().any(|port| requested.conflicts_with(port));
         if overlaps
             && (record.owner.target == target
-                || netpipe_host::address::is_owner_gone(ctx, &record.owner)?)
+                || netpipe_host::address::is_owning_attachment_gone(ctx, &record.owner)?)
         {
-            drop_ports_of_attachment(&mut ports, &record);
+            exclude_ports_published_by_attachment(&mut ports, &record);
         }
     }
 
@@ -376,7 +377,7 @@ pub fn choose_service_owning_ports(
     let existing_service = if request.no_service {
         None
     } else {
-        record.and_then(AttachmentRecord::published_ports_service)
+        record.and_then(AttachmentRecord::service_owning_published_ports)
     };
     tenant.zip(request.services.first().or(existing_service).cloned())
 }
@@ -396,7 +397,7 @@ impl HostPortAllocator {
     pub fn load(ctx: &Context) -> Result<Self> {
         // Start at a random port, so that concurrent callers that have not yet stored their choices
         // are likely to pick different ports.
-        let start = choose_random_port_position();
+        let start = choose_random_port_search_start();
         let publishers = ctx.registry()?.attachments_publishing_ports()?;
         Ok(Self {
             published: publishers.iter().flat_map(|record| &record.publish).collect(),
@@ -445,7 +446,7 @@ impl HostPortAllocator {
     }
 }
 
-fn choose_random_port_position() -> usize {
+fn choose_random_port_search_start() -> usize {
     // The store id serves only as random text, and `link_creation_group_for_owner_mark` only as a
     // hash function.
     let random_text = netpipe_spec::StoreId::random().to_string();
@@ -505,7 +506,7 @@ fn apply_port_change_to_host(
     let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
     let mut steps = Vec::new();
     if gains_hairpin && let Some(port) = &after.host_ifname {
-        steps.push(Step::new_enable_bridge_flag(port, BridgeOrPortFlag::Hairpin));
+        steps.push(Step::build_enable_bridge_flag_step(port, BridgeOrPortFlag::Hairpin));
     }
     run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
 }

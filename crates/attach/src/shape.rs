@@ -20,7 +20,7 @@ use netpipe_exec::fault_injection;
 use netpipe_exec::shaping::foreign_qdisc_error;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::Step;
-use netpipe_plan::shaping::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step};
+use netpipe_plan::shaping::{build_qdisc_change_step, desired_qdiscs, find_qdisc_mismatch};
 use netpipe_plan::step::veth_step;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::guard::{Guard, GuardSetter};
@@ -41,12 +41,16 @@ impl AttachmentEnd {
     /// Returns a copy of the record. For the peer end of a veth pair, the copy has the two ends
     /// swapped.
     fn to_record(&self) -> Result<AttachmentRecord> {
-        let view = if self.is_peer { self.record.peer_view() } else { Some(self.record.clone()) };
+        let view = if self.is_peer {
+            self.record.attachment_seen_from_veth_peer()
+        } else {
+            Some(self.record.clone())
+        };
         view.ok_or_else(|| Error::failed("its record has no veth peer"))
     }
 
     /// Returns a copy in which `setter` has given this end `shape`.
-    fn with_shape(&self, shape: Option<TrafficShape>, setter: &GuardSetter) -> Self {
+    fn with_traffic_shaping(&self, shape: Option<TrafficShape>, setter: &GuardSetter) -> Self {
         let mut end = self.clone();
         let (guard, old_shape) = match &mut end.record.peer {
             Some(peer) if self.is_peer => (Guard::PeerLimit, replace(&mut peer.shape, shape)),
@@ -58,7 +62,7 @@ impl AttachmentEnd {
 
         let setters = &mut end.record.guard_setters;
         match shape {
-            Some(_) => setters.note_named(guard, setter, shape != old_shape),
+            Some(_) => setters.record_who_set_guard(guard, setter, shape != old_shape),
             None => setters.forget(guard),
         }
         end
@@ -87,11 +91,11 @@ pub fn set_or_clear_shaping(
     shape: Option<TrafficShape>,
 ) -> Result<ShapingOutcome> {
     with_error_context(&format_error_context(target, ifname), || {
-        lock_and_shape(ctx, target, ifname, shape)
+        lock_attachment_and_set_shaping(ctx, target, ifname, shape)
     })
 }
 
-fn lock_and_shape(
+fn lock_attachment_and_set_shaping(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
@@ -134,7 +138,7 @@ pub fn dry_run_shaping(
         let change = plan_qdisc_change(ctx, &open_target, end, shape)?;
         drop(open_target);
 
-        Ok(steps_to_shell_commands(&change.steps, &resolved_target.nsenter_prefix()))
+        Ok(steps_to_shell_commands(&change.steps, &resolved_target.build_nsenter_command_prefix()))
     })
 }
 
@@ -199,7 +203,7 @@ fn open_both_ends<'p>(
 }
 
 /// Returns the link of one end of an attachment. Fails if the namespace or the link was replaced.
-fn require_link_of_end<'s>(
+fn require_interface_of_attachment_end<'s>(
     ctx: &Context,
     end_record: &AttachmentRecord,
     netns_state: &'s NetnsSnapshot,
@@ -219,28 +223,28 @@ fn plan_qdisc_change(
     before: AttachmentEnd,
     shape: Option<TrafficShape>,
 ) -> Result<PlannedChange> {
-    let after = before.with_shape(shape, &ctx.origin.guard_setter());
+    let after = before.with_traffic_shaping(shape, &ctx.origin.guard_setter());
     let end_record = after.to_record()?;
     let desired = desired_qdiscs(&end_record)?;
 
     // `peer` is set only if the end that is being shaped is in the peer target.
     let peer = if before.is_peer { open_target.peer.as_ref() } else { None };
     let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
-    let link = require_link_of_end(ctx, &end_record, netns_state)?;
+    let link = require_interface_of_attachment_end(ctx, &end_record, netns_state)?;
     let ifname = &end_record.owner.ifname;
 
     // Refuse to replace a root qdisc that another program has installed. Clearing the shaping
     // installs no qdisc, so that is still allowed.
-    let root = netns_state.root_qdisc(link.index);
+    let root = netns_state.classify_root_qdisc_owner(link.index);
     if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
         return Err(foreign_qdisc_error(ifname, &root));
     }
 
     let mut steps = Vec::new();
     if !desired.matches_within_rounding(&root.netpipe_shaping()) {
-        let step = set_qdiscs_step(ifname, desired, root.netpipe_shaping());
+        let step = build_qdisc_change_step(ifname, desired, root.netpipe_shaping());
         steps.push(match peer {
-            Some(peer) => veth_step::step_in_peer_netns(&peer.exec_prefix, step),
+            Some(peer) => veth_step::wrap_step_for_peer_netns(&peer.exec_prefix, step),
             None => step,
         });
     }
@@ -282,10 +286,10 @@ fn write_record_and_set_qdiscs(
 
 /// Returns one record per interface: `records`, and for each veth pair between two targets also a
 /// copy with the two ends swapped.
-fn list_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
+fn list_records_with_veth_peer_views(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
     let mut ends = Vec::new();
     for record in records {
-        ends.extend(record.peer_view());
+        ends.extend(record.attachment_seen_from_veth_peer());
         ends.push(record);
     }
     ends
@@ -297,7 +301,7 @@ pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<I
     let list = check::load_attachments_to_check(ctx, Some(target))?;
     let recorded_target = ctx.recorded_target_name(target)?;
     // A veth pair yields two ends, and one of them may be in another target.
-    let ifnames: Vec<_> = list_ends(list.records)
+    let ifnames: Vec<_> = list_records_with_veth_peer_views(list.records)
         .into_iter()
         .filter(|end| end.owner.target == recorded_target)
         .map(|end| end.owner.ifname)
@@ -334,7 +338,7 @@ pub fn list_shaped_interfaces(
         ctx.warn(unreadable_record.to_string());
     }
 
-    let mut ends = list_ends(list.records);
+    let mut ends = list_records_with_veth_peer_views(list.records);
     ends.retain(|end| end.shape.is_some());
     if let Some(recorded_target) = recorded_target {
         ends.retain(|end| end.owner.target == recorded_target);

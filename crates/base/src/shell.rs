@@ -49,7 +49,7 @@ impl ShellCommand {
         words.append_to(self)
     }
 
-    pub fn literal_if(self, is_wanted: bool, text: &'static str) -> Self {
+    pub fn append_literal_if(self, is_wanted: bool, text: &'static str) -> Self {
         if is_wanted { self.literal(text) } else { self }
     }
 
@@ -68,11 +68,11 @@ impl ShellCommand {
     /// Appends a name that may begin with `-`, as those of hosts and of Docker's networks can. The
     /// parsers of netpipe's other names refuse that. No option may follow.
     pub fn operand(self, name: &str) -> Self {
-        self.operand_with_options(name, &Self::default())
+        self.append_operand_with_options(name, &Self::default())
     }
 
     /// Like [`Self::operand`], with `options` after the name, or before it if it needs `--`.
-    pub fn operand_with_options(self, name: &str, options: &Self) -> Self {
+    pub fn append_operand_with_options(self, name: &str, options: &Self) -> Self {
         if name.starts_with('-') {
             self.append(options).literal("--").word(name)
         } else {
@@ -128,7 +128,7 @@ impl NsenterPrefix {
     }
 
     /// Names the shell's PID, because `/proc/self` may be inside a router's namespace.
-    pub fn for_shell() -> Self {
+    pub fn for_calling_shells_netns() -> Self {
         Self { path: command!("/proc/$$/ns/net") }
     }
 
@@ -259,8 +259,8 @@ mod tests {
         for (command, expected) in [
             (command!("rm").operand("a"), "rm a"),
             (command!("rm").operand("-a b"), "rm -- '-a b'"),
-            (command!("rm").operand_with_options("a", &command!("-f")), "rm a -f"),
-            (command!("rm").operand_with_options("-a", &command!("-f")), "rm -f -- -a"),
+            (command!("rm").append_operand_with_options("a", &command!("-f")), "rm a -f"),
+            (command!("rm").append_operand_with_options("-a", &command!("-f")), "rm -f -- -a"),
             (command!("x").option("--name", Some("-a b")), "x --name='-a b'"),
             (command!("rm", path_word("-a".as_ref())), "rm ./-a"),
             (command!("rm", path_word("/-a".as_ref())), "rm /-a"),

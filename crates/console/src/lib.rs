@@ -44,7 +44,7 @@ pub fn run_and_print_warnings(
     work: impl FnOnce(&Context) -> Result<()>,
 ) -> Result<()> {
     let outcome = work(&ctx);
-    ctx.finish_request(&|warning| out.print_warning(warning), outcome)
+    ctx.refresh_local_copy_and_print_warnings(&|warning| out.print_warning(warning), outcome)
 }
 
 /// Returns a parser for a time in whole seconds within `bounds`, such as `90`, `90s` or `1m30s`.

@@ -182,7 +182,7 @@ impl ConsolePrinter {
 
     /// Finishes a command that runs until it is stopped. A signal is not an error for such a
     /// command, and only sets the exit status.
-    pub fn set_status_if_interrupted(&self, outcome: Result<()>) -> Result<()> {
+    pub fn convert_interrupt_to_exit_status(&self, outcome: Result<()>) -> Result<()> {
         match outcome {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 self.set_exit_status(u8::try_from(error.exit_code()).unwrap_or(1));
@@ -211,7 +211,7 @@ impl ConsolePrinter {
     ///
     /// With `--json`, prints `object` with the extra field `"<verb>": <changed>`. Otherwise prints
     /// a status word followed by `description`, as in `created: netns blue`.
-    pub fn print_change(
+    pub fn print_created_or_removed_status(
         &self,
         verb: &str,
         changed: bool,
@@ -229,11 +229,17 @@ impl ConsolePrinter {
         self.print_json_or_line(&object, &format!("{word}: {description}"));
     }
 
-    /// Prints whether an object was `made`, `added` or `removed`, like [`Self::print_change`], for
+    /// Prints whether an object was `made`, `added` or `removed`, like [`Self::print_created_or_removed_status`], for
     /// an object that has only a kind and a name, such as `bridge br0`.
-    pub fn print_named_change(&self, verb: &str, changed: bool, kind: &str, name: &str) {
+    pub fn print_change_status_by_kind_and_name(
+        &self,
+        verb: &str,
+        changed: bool,
+        kind: &str,
+        name: &str,
+    ) {
         let object = serde_json::json!({ "name": name });
-        self.print_change(verb, changed, object, &format!("{kind} {name}"));
+        self.print_created_or_removed_status(verb, changed, object, &format!("{kind} {name}"));
     }
 
     /// Prints `values` as JSON with `--json`, and otherwise as a table. `header` has the column

@@ -156,7 +156,12 @@ fn wrap_cell(cell: &str, width: usize) -> Vec<String> {
 
 /// Returns the position at which a cell's text starts. That is its column's start, or a small
 /// indent if the text would overflow a table that otherwise fits.
-fn choose_text_start(text: &str, column: usize, widths: &[usize], max_width: usize) -> usize {
+fn choose_cell_start_position(
+    text: &str,
+    column: usize,
+    widths: &[usize],
+    max_width: usize,
+) -> usize {
     let column_start = widths[..column].iter().sum::<usize>() + COLUMN_GAP * column;
     let overflows = column_start + get_line_width(text) > max_width;
     if overflows && total_table_width(widths) <= max_width {
@@ -179,7 +184,7 @@ fn render_row_lines(row: &[String], widths: &[usize], max_width: usize) -> Vec<S
             };
 
             // Start a new line if the previous cell's text reaches into this cell.
-            let start = choose_text_start(text, column, widths, max_width);
+            let start = choose_cell_start_position(text, column, widths, max_width);
             if !line.is_empty() && get_line_width(&line) + COLUMN_GAP > start {
                 lines.push(std::mem::take(&mut line));
             }

@@ -157,7 +157,7 @@ impl EngineApiClient {
 
     /// Runs a bollard call whose response is a single JSON object, with a timeout and lenient
     /// parsing.
-    pub(super) async fn request_object<T: DeserializeOwned>(
+    pub(super) async fn request_json_object_with_timeout<T: DeserializeOwned>(
         &mut self,
         call: impl AsyncFnOnce(Docker) -> Result<T, Error>,
     ) -> EngineApiResult<T> {
@@ -302,7 +302,7 @@ impl EngineApiClient {
     /// Determines the API version, and whether the engine is Podman. `/version` is only the
     /// fallback, because Docker runs external programs to answer it.
     async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
-        let from_ping = self.negotiate_by_ping().await?;
+        let from_ping = self.read_api_version_from_ping().await?;
         if from_ping.version.is_some() {
             return Ok(from_ping);
         }
@@ -324,7 +324,7 @@ impl EngineApiClient {
     }
 
     /// Reads the response headers of `/_ping`. Fails only if the engine does not respond.
-    async fn negotiate_by_ping(&self) -> EngineApiResult<NegotiatedApi> {
+    async fn read_api_version_from_ping(&self) -> EngineApiResult<NegotiatedApi> {
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
         // Ignore every failure but `NoResponse`, such as a proxy that refuses the ping. Even a

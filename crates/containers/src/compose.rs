@@ -83,7 +83,7 @@ pub enum SidecarHooksOutcome {
 
 /// How the hooks that have run relate to those in the project's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HookCoverage {
+pub enum DeclaredHooksRunStatus {
     All,
     /// The last ones are missing.
     Partial {
@@ -93,7 +93,7 @@ pub enum HookCoverage {
     Unknown,
 }
 
-impl HookCoverage {
+impl DeclaredHooksRunStatus {
     pub fn compare(commands: &[String], declared: Option<&[DeclaredHook]>) -> Self {
         let Some(declared) = declared.filter(|declared| commands.len() <= declared.len()) else {
             return Self::Unknown;
@@ -194,7 +194,7 @@ impl EngineClient {
             is_one_off: is_one_off(&labels),
             started,
             dependencies: parse_dependencies(&labels),
-            files: label_entries(&labels, CONFIG_FILES_LABEL)
+            files: split_comma_separated_label(&labels, CONFIG_FILES_LABEL)
                 .into_iter()
                 .map(String::from)
                 .collect(),
@@ -278,7 +278,10 @@ fn parse_start_nanos(state: ContainerState) -> Option<u64> {
     time.unix_timestamp_nanos().try_into().ok()
 }
 
-fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'a str> {
+fn split_comma_separated_label<'a>(
+    labels: &'a BTreeMap<String, String>,
+    name: &str,
+) -> Vec<&'a str> {
     match labels.get(name) {
         Some(text) => text.split(',').collect(),
         None => Vec::new(),
@@ -286,7 +289,7 @@ fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'
 }
 
 fn parse_dependencies(labels: &BTreeMap<String, String>) -> Vec<String> {
-    label_entries(labels, DEPENDS_ON_LABEL)
+    split_comma_separated_label(labels, DEPENDS_ON_LABEL)
         .into_iter()
         .filter_map(|entry| entry.split(':').next().map(String::from))
         .collect()
@@ -316,7 +319,7 @@ async fn wait_for_hook_execs(
     };
     let mut messages = api.stream_events(options).await?;
     let mut hooks = HookTracker { declared, commands: Vec::new(), running: BTreeMap::new() };
-    let mut deadline = hooks.choose_deadline(quiet_period);
+    let mut deadline = hooks.choose_deadline_for_next_hook_event(quiet_period);
 
     loop {
         let progress = match timeout_at(deadline, messages.next()).await {
@@ -328,13 +331,15 @@ async fn wait_for_hook_execs(
                 if hooks.running.is_empty() {
                     return Ok(SidecarHooksOutcome::Succeeded(hooks.commands));
                 }
-                hooks.inspect_running(api).await?
+                hooks.poll_running_hooks_for_failure(api).await?
             }
         };
 
         match progress {
             HookProgress::Unrelated => {}
-            HookProgress::Active => deadline = hooks.choose_deadline(quiet_period),
+            HookProgress::Active => {
+                deadline = hooks.choose_deadline_for_next_hook_event(quiet_period);
+            }
             HookProgress::Failed(command) => return Ok(SidecarHooksOutcome::Failed(command)),
         }
     }
@@ -357,9 +362,10 @@ struct HookTracker<'d> {
 }
 
 impl HookTracker<'_> {
-    fn choose_deadline(&self, quiet_period: Duration) -> Instant {
+    fn choose_deadline_for_next_hook_event(&self, quiet_period: Duration) -> Instant {
         let has_finished = self.running.is_empty()
-            && HookCoverage::compare(&self.commands, self.declared) == HookCoverage::All;
+            && DeclaredHooksRunStatus::compare(&self.commands, self.declared)
+                == DeclaredHooksRunStatus::All;
         Instant::now() + if has_finished { LAST_HOOK_DELAY } else { quiet_period }
     }
 
@@ -391,7 +397,7 @@ impl HookTracker<'_> {
         Ok(match action.as_str() {
             "exec_die" => {
                 let has_succeeded = attributes.get("exitCode").is_some_and(|code| code == "0");
-                self.handle_exit(&exec_id, has_succeeded)
+                self.record_hook_exec_exit(&exec_id, has_succeeded)
             }
             // These Podman events name no command, so they only extend the wait.
             "exec" | "exec_died" => HookProgress::Active,
@@ -401,7 +407,7 @@ impl HookTracker<'_> {
 
     /// Handles the end of an exec. An exec that was not tracked as a hook, such as a health check,
     /// is unrelated.
-    fn handle_exit(&mut self, exec_id: &str, has_succeeded: bool) -> HookProgress {
+    fn record_hook_exec_exit(&mut self, exec_id: &str, has_succeeded: bool) -> HookProgress {
         match self.running.remove(exec_id) {
             Some(_) if has_succeeded => HookProgress::Active,
             Some(command) => HookProgress::Failed(command),
@@ -410,7 +416,7 @@ impl HookTracker<'_> {
     }
 
     /// Inspects each running hook, because a command that failed to start sends no `exec_die` event.
-    async fn inspect_running(
+    async fn poll_running_hooks_for_failure(
         &mut self,
         api: &mut EngineApiClient,
     ) -> EngineApiResult<HookProgress> {
@@ -450,7 +456,7 @@ async fn is_hook_exec(
 
 /// Inspects an exec. Returns an empty response if the engine no longer knows the exec.
 async fn inspect_exec(api: &mut EngineApiClient, id: &str) -> EngineApiResult<ExecInspectResponse> {
-    match api.request_object(async |client| client.inspect_exec(id).await).await {
+    match api.request_json_object_with_timeout(async |client| client.inspect_exec(id).await).await {
         Err(error) if error.is_not_found() => Ok(ExecInspectResponse::default()),
         result => result,
     }

@@ -80,7 +80,7 @@ impl ComposeConfig {
             }
             args.extend(files.iter().flat_map(|file| ["--file", file.as_str()]));
             args.extend(["config", "--no-interpolate", "--format", "json"]);
-            write_answer_of_compose(&args, &path, interrupt)?;
+            run_compose_with_output_to_file(&args, &path, interrupt)?;
         }
         let answer = fs::read(&path).or_file_error("read", &path)?;
         Ok(serde_json::from_slice(&answer).ok())
@@ -103,8 +103,12 @@ impl ComposeConfig {
 }
 
 /// Writes Compose's output to `path`, or `null` if Compose is missing, fails or hangs.
-fn write_answer_of_compose(args: &[&str], path: &Path, interrupt: &Interrupt) -> Result<()> {
-    let timer = interrupt.retry_timer(COMPOSE_TIMEOUT, POLL_INTERVAL);
+fn run_compose_with_output_to_file(
+    args: &[&str],
+    path: &Path,
+    interrupt: &Interrupt,
+) -> Result<()> {
+    let timer = interrupt.new_interruptible_retry_timer(COMPOSE_TIMEOUT, POLL_INTERVAL);
     for (program, subcommand) in COMPOSE_PROGRAMS {
         let mut command = Command::new(program);
         command.args(subcommand).args(args).envs(NO_DOWNLOADS);

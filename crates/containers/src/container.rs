@@ -84,7 +84,7 @@ impl Container {
     /// otherwise claim a service's network access.
     pub fn compose_identity(&self) -> Option<Box<ComposeIdentity>> {
         let has_unverified_labels =
-            is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();
+            is_one_off(&self.labels) && self.labels.image_id_if_labels_need_verifying().is_some();
         if has_unverified_labels {
             return None;
         }

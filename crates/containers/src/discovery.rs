@@ -31,11 +31,14 @@ pub(super) fn inspect_to_discovery_description(
         created: parse_unix_seconds(inspected.created.as_deref()),
         started: parse_unix_seconds(started_at),
         has_check: healthcheck_status(inspected).is_some(),
-        labels: shown_labels(config).into_iter().collect(),
-        ports: port_texts(inspected).into_iter().filter_map(parse_port).collect(),
+        labels: list_labels_shown_in_discovery(config).into_iter().collect(),
+        ports: list_exposed_ports_as_strings(inspected)
+            .into_iter()
+            .filter_map(parse_port)
+            .collect(),
         is_too_large: false,
     };
-    description.stripped_if_too_large()
+    description.with_only_id_and_name_if_too_large()
 }
 
 /// Parses an RFC 3339 time. Returns 0 if it is missing, invalid or before the epoch.
@@ -44,7 +47,7 @@ fn parse_unix_seconds(text: Option<&str>) -> i64 {
     time.map_or(0, |time| time.unix_timestamp().max(0))
 }
 
-fn shown_labels(config: Option<&ContainerConfig>) -> Vec<(String, String)> {
+fn list_labels_shown_in_discovery(config: Option<&ContainerConfig>) -> Vec<(String, String)> {
     let Some(labels) = config.and_then(|config| config.labels.as_ref()) else {
         return Vec::new();
     };
@@ -57,7 +60,7 @@ fn shown_labels(config: Option<&ContainerConfig>) -> Vec<(String, String)> {
 
 /// Lists the container's ports in the form `80/tcp`. Some Podman releases list exposed ports only
 /// in the network settings, so both places are read.
-fn port_texts(inspected: &ContainerInspectResponse) -> Vec<&str> {
+fn list_exposed_ports_as_strings(inspected: &ContainerInspectResponse) -> Vec<&str> {
     let mut texts = Vec::new();
     if let Some(config) = &inspected.config
         && let Some(exposed) = &config.exposed_ports
@@ -126,7 +129,7 @@ impl EngineClient {
             let value = container.labels.get(DISCOVERY_LABEL);
             let mut is_image_missing = false;
             let mut image_value = None;
-            if let Some(image) = container.labels.image_needing_label_check() {
+            if let Some(image) = container.labels.image_id_if_labels_need_verifying() {
                 match self.image_labels(image, interrupt)? {
                     Some(image_labels) => image_value = image_labels.get(DISCOVERY_LABEL).cloned(),
                     None => is_image_missing = true,

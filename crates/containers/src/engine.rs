@@ -200,7 +200,7 @@ impl EngineClient {
     /// machine.
     pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
         let version = self.system_version(interrupt)?;
-        self.require_same_kernel(&version)?;
+        self.require_engine_on_host_kernel(&version)?;
         let name = version.platform.unwrap_or_default().name;
         let number = version.version.unwrap_or_default();
         Ok(format!("{name} {number}").trim().to_owned())
@@ -216,7 +216,8 @@ impl EngineClient {
     /// containers can request links from netpipe.
     pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
         self.run_request(NO_CONTAINER, interrupt, async |api| {
-            let info = api.request_object(async |client| client.info().await).await?;
+            let info =
+                api.request_json_object_with_timeout(async |client| client.info().await).await?;
             let is_podman = api.is_podman().await?;
             Ok(EngineInfo { info, is_podman })
         })
@@ -277,13 +278,13 @@ impl EngineClient {
             return Ok(());
         }
         match self.system_version(interrupt) {
-            Ok(version) => self.require_same_kernel(&version),
+            Ok(version) => self.require_engine_on_host_kernel(&version),
             // An engine that does not tell its version gets the benefit of the doubt.
             Err(_) => interrupt.fail_if_interrupted(),
         }
     }
 
-    fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
+    fn require_engine_on_host_kernel(&self, version: &SystemVersion) -> Result<()> {
         let platform_name = version.platform.as_ref().map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
             "" => !platform_name.contains("Docker Desktop"),

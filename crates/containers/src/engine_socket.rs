@@ -60,7 +60,7 @@ pub fn is_default_podman_socket_path(socket: &Path) -> bool {
     socket == Path::new(PODMAN_SOCKET)
 }
 
-pub fn is_set_in_environment() -> bool {
+pub fn is_docker_host_or_context_env_set() -> bool {
     ["DOCKER_HOST", "DOCKER_CONTEXT"]
         .into_iter()
         .filter_map(env::var_os)

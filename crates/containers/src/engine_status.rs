@@ -35,15 +35,15 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
 
     let pid = fs::read_to_string("/run/docker.pid").unwrap_or_default();
     match pid.trim().parse() {
-        Ok(docker_pid) => is_known_not_to_listen(docker_pid),
+        Ok(docker_pid) => is_pid_known_not_to_hold_docker_socket(docker_pid),
         // Docker may keep its PID file elsewhere, so check whether systemd may hold the socket.
-        Err(_) => !is_known_not_to_listen(SYSTEMD_PID),
+        Err(_) => !is_pid_known_not_to_hold_docker_socket(SYSTEMD_PID),
     }
 }
 
 /// Returns whether Docker's socket has a listener, but process `pid` does not have it open. Returns
 /// `false` if there is no such socket, or `/proc` cannot be read.
-fn is_known_not_to_listen(pid: u32) -> bool {
+fn is_pid_known_not_to_hold_docker_socket(pid: u32) -> bool {
     process::is_pid_listening_on_unix_socket(pid, DOCKER_SOCKET_SUFFIX) == Some(false)
 }
 

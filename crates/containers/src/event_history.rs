@@ -47,7 +47,7 @@ impl EngineClient {
     /// Returns the time of Docker's latest event, as a bookmark for checking later whether data
     /// listed at `listed_at` is still current. Returns `None` if the data may be out of date
     /// already, and always for Podman.
-    pub fn find_event_bookmark(
+    pub fn find_latest_event_as_bookmark(
         &mut self,
         listed_at: SystemTime,
         interrupt: &Interrupt,
@@ -71,7 +71,11 @@ impl EngineClient {
 
     /// Returns whether Docker still has the bookmarked event, and has logged only exec and health
     /// check events since.
-    pub fn is_unchanged_since(&mut self, bookmark: EventBookmark, interrupt: &Interrupt) -> bool {
+    pub fn has_no_relevant_events_since(
+        &mut self,
+        bookmark: EventBookmark,
+        interrupt: &Interrupt,
+    ) -> bool {
         let events = self.query_events_since(bookmark, interrupt).unwrap_or_default();
         events.split_first().is_some_and(|(first, later)| {
             first.time == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)

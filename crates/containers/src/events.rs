@@ -155,7 +155,7 @@ fn stream_while_engine_listens(
     // connecting would then start Docker.
     while attempts_left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket)
     {
-        match stream_once(socket, on_event)? {
+        match stream_events_over_one_connection(socket, on_event)? {
             StreamEnd::CallerIsDone => return Ok(ControlFlow::Break(())),
             StreamEnd::NeverConnected => attempts_left -= 1,
             StreamEnd::ConnectionLost => {
@@ -180,7 +180,10 @@ enum StreamEnd {
     ConnectionLost,
 }
 
-fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<StreamEnd> {
+fn stream_events_over_one_connection(
+    socket: &Path,
+    on_event: &mut dyn FnMut(EngineEvent) -> bool,
+) -> Result<StreamEnd> {
     // Note whether any event was forwarded. The first one is always `Connected`, so any event
     // proves that the connection was made.
     let mut was_connected = false;
@@ -361,7 +364,7 @@ impl EngineEvent {
             "start" | "unpause" => {
                 Some(Self::Started { id, name, was_paused: action == "unpause", project })
             }
-            "create" => Self::from_creation(attributes),
+            "create" => Self::from_container_create_event(attributes),
             "die" | "died" => Some(Self::Stopped { id, project }),
             "destroy" | "remove" => Some(Self::Removed { id, project }),
             "rename" => Some(Self::Changed { id }),
@@ -374,7 +377,7 @@ impl EngineEvent {
 
     /// Converts a `create` event. Returns `None` if the new container, whose labels are in
     /// `attributes`, does not concern netpipe.
-    fn from_creation(attributes: HashMap<String, String>) -> Option<Self> {
+    fn from_container_create_event(attributes: HashMap<String, String>) -> Option<Self> {
         let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
         let labels = attributes.into_iter().collect();
         let gets_dns_alias = compose_dns_alias(&labels).is_some();

@@ -36,7 +36,7 @@ pub struct SentSignals {
 impl SentSignals {
     /// Returns a history in which it is certain that no signal was sent. By contrast, `default()`
     /// means that nothing is known.
-    pub fn empty_since_start() -> Self {
+    pub fn known_to_be_empty() -> Self {
         Self { sent: Vec::new(), is_complete: true }
     }
 
@@ -113,7 +113,9 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<ContainerRunStatus> {
         let EngineReport { inspected, signals, is_podman } =
-            self.run_request(id, interrupt, async |api| query_engine_report(api, id).await)?;
+            self.run_request(id, interrupt, async |api| {
+                query_inspect_and_sent_signals(api, id).await
+            })?;
         let mut status = ContainerRunStatus::from_inspect_response(&inspected, signals, is_podman);
 
         // Podman's inspect response may not show that the container is stopping, so check Podman's
@@ -158,11 +160,14 @@ struct EngineReport {
     is_podman: bool,
 }
 
-async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiResult<EngineReport> {
+async fn query_inspect_and_sent_signals(
+    api: &mut EngineApiClient,
+    id: &str,
+) -> EngineApiResult<EngineReport> {
     let inspected = api.inspect_container(id).await?;
     let is_podman = api.is_podman().await?;
     let signals = if is_podman {
-        SentSignals::empty_since_start()
+        SentSignals::known_to_be_empty()
     } else {
         // Ignore failure: a proxy in front of the socket may reject this request. The default is an
         // empty history that is marked as incomplete.
@@ -194,7 +199,7 @@ async fn query_signals_since_start(
         match (message.action.as_deref(), signal()) {
             // Signals from before the container's last start no longer matter. Seeing that start
             // also proves that no later event has been forgotten.
-            (Some("start"), _) => signals = SentSignals::empty_since_start(),
+            (Some("start"), _) => signals = SentSignals::known_to_be_empty(),
             (_, Some(signal)) => signals.add(signal),
             _ => {}
         }

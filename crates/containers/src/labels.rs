@@ -15,7 +15,7 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
     COMPOSE_HASH_LABEL, COMPOSE_HOOK_LABEL, COMPOSE_ONE_OFF_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
     compose_project_and_service, declares_service_backend, is_access_list_label,
-    is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label, is_one_off,
+    is_label_distrusted_if_set_by_image, is_marked_as_image_label, is_netpipe_label, is_one_off,
     strip_image_labels,
 };
 use netpipe_spec::{ContainerLabels, ServiceExposureLabels};
@@ -80,9 +80,9 @@ impl EngineLabels {
     ///
     /// `None` means that no check is needed or possible: none of the labels is a distrusted one,
     /// the image's labels have been removed already, or the container has no image.
-    pub fn image_needing_label_check(&self) -> Option<&str> {
+    pub fn image_id_if_labels_need_verifying(&self) -> Option<&str> {
         let is_distrusted_label =
-            |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
+            |name: &String| is_label_distrusted_if_set_by_image(name) && !self.is_annotation(name);
         if self.keys().any(is_distrusted_label) { self.image.as_deref() } else { None }
     }
 
@@ -91,7 +91,10 @@ impl EngineLabels {
     ///
     /// An inherited access list may be kept under a name with the prefix `image:`, because the user
     /// may have set the same list.
-    pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
+    pub(super) fn strip_labels_inherited_from_image(
+        &mut self,
+        image_labels: &BTreeMap<String, String>,
+    ) {
         strip_image_labels(&mut self.all, |name, value| {
             let is_in_image =
                 image_labels.get(name).is_some_and(|image_value| image_value == value);
@@ -107,11 +110,11 @@ impl EngineLabels {
     ///
     /// # Errors
     /// The container is certainly a hook, but its service's container cannot be determined.
-    pub fn find_hook_service_container<'a>(
+    pub fn find_service_container_of_compose_hook<'a>(
         &self,
         volumes_from: &'a [String],
     ) -> Result<Option<&'a str>> {
-        if !self.may_be_hook() {
+        if !self.may_be_compose_pre_start_hook() {
             return Ok(None);
         }
         // Compose creates a hook's container with `--volumes-from` and the full id of the service's
@@ -138,7 +141,7 @@ impl EngineLabels {
 
     /// Returns whether these labels could be those of a `pre_start` hook: they name a Compose
     /// service, but lack the configuration hash that the service's own containers have.
-    fn may_be_hook(&self) -> bool {
+    fn may_be_compose_pre_start_hook(&self) -> bool {
         compose_project_and_service(self).is_some() && !self.contains_key(COMPOSE_HASH_LABEL)
     }
 
@@ -250,15 +253,21 @@ mod tests {
     fn a_hook_without_a_known_service_is_refused() {
         let id = ["a".repeat(64)];
         assert!(
-            parse_labels(SAMPLE_HOOK_LABELS).find_hook_service_container(&id).unwrap().is_some()
+            parse_labels(SAMPLE_HOOK_LABELS)
+                .find_service_container_of_compose_hook(&id)
+                .unwrap()
+                .is_some()
         );
         assert!(
-            parse_labels(SAMPLE_HOOK_LABELS).find_hook_service_container(&[]).unwrap().is_none()
+            parse_labels(SAMPLE_HOOK_LABELS)
+                .find_service_container_of_compose_hook(&[])
+                .unwrap()
+                .is_none()
         );
-        assert!(parse_labels("a=b").find_hook_service_container(&id).unwrap().is_none());
+        assert!(parse_labels("a=b").find_service_container_of_compose_hook(&id).unwrap().is_none());
 
         let marked =
             parse_labels(&format!("{SAMPLE_HOOK_LABELS} com.docker.compose.hook=pre_start"));
-        assert!(marked.find_hook_service_container(&[]).is_err());
+        assert!(marked.find_service_container_of_compose_hook(&[]).is_err());
     }
 }

@@ -15,7 +15,7 @@ use crate::labels::EngineLabels;
 use crate::network_settings::{ContainerEndpoint, parse_endpoints_and_addresses};
 use crate::volumes::has_data_volume;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
-use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, is_distrusted_from_image};
+use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, is_label_distrusted_if_set_by_image};
 use netpipe_sys::signal::Interrupt;
 
 /// The labels of up to [`MAX_CACHED_IMAGES`] images, by image id. Entries never go stale, because
@@ -160,9 +160,9 @@ impl EngineClient {
         labels: &mut EngineLabels,
         interrupt: &Interrupt,
     ) -> Result<()> {
-        if let Some(id) = labels.image_needing_label_check() {
+        if let Some(id) = labels.image_id_if_labels_need_verifying() {
             let image_labels = self.image_labels(id, interrupt)?;
-            labels.separate_image_labels(&image_labels.unwrap_or_default());
+            labels.strip_labels_inherited_from_image(&image_labels.unwrap_or_default());
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl EngineClient {
         let mut labels = container.labels.clone();
         self.remove_image_labels(&mut labels, interrupt)?;
 
-        if let Some(id) = labels.find_hook_service_container(&container.volumes_from)? {
+        if let Some(id) = labels.find_service_container_of_compose_hook(&container.volumes_from)? {
             let mut service = match self.find_container(id, interrupt) {
                 // The container named by `--volumes-from` may have been removed since. There are
                 // then no labels to inherit.
@@ -210,14 +210,19 @@ impl EngineClient {
 
         let image = self.run_request("", interrupt, async |api| {
             let options = None::<InspectImageOptions>;
-            api.request_object(async |client| client.inspect_image(id, options).await).await
+            api.request_json_object_with_timeout(async |client| {
+                client.inspect_image(id, options).await
+            })
+            .await
         });
         let labels = match image {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             image => image?.config.and_then(|config| config.labels),
         };
-        let labels =
-            labels.into_iter().flatten().filter(|(name, _)| is_distrusted_from_image(name));
+        let labels = labels
+            .into_iter()
+            .flatten()
+            .filter(|(name, _)| is_label_distrusted_if_set_by_image(name));
 
         let mut cache = lock_ignoring_poison(&IMAGE_LABEL_CACHE);
         if cache.len() >= MAX_CACHED_IMAGES {

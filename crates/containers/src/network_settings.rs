@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use bollard::models::{EndpointSettings, IpamConfig};
 use serde::{Deserialize, Serialize};
 
-fn network_gets_interface(network: &str) -> bool {
+fn is_network_other_than_none_or_host(network: &str) -> bool {
     !["none", "host"].contains(&network)
 }
 
 /// Returns whether the named network is user-defined, rather than one of Docker's built-in
 /// networks.
 pub(super) fn is_user_defined_network(network: &str) -> bool {
-    network_gets_interface(network) && !["bridge", "default"].contains(&network)
+    is_network_other_than_none_or_host(network) && !["bridge", "default"].contains(&network)
 }
 
 /// A container's networks, for the code that reads the engine's files without bollard.
@@ -38,12 +38,13 @@ pub(super) struct ContainerEndpointSettings {
 impl ContainerNetworkSettings {
     pub(super) fn interface_count(&self) -> u32 {
         let names = self.networks.iter().flat_map(BTreeMap::keys);
-        u32::try_from(names.filter(|name| network_gets_interface(name)).count()).unwrap_or(u32::MAX)
+        u32::try_from(names.filter(|name| is_network_other_than_none_or_host(name)).count())
+            .unwrap_or(u32::MAX)
     }
 
-    pub(super) fn has_default_bridge(&self) -> bool {
+    pub(super) fn is_on_default_bridge_network(&self) -> bool {
         let mut names = self.networks.iter().flat_map(BTreeMap::keys);
-        names.any(|name| network_gets_interface(name) && !is_user_defined_network(name))
+        names.any(|name| is_network_other_than_none_or_host(name) && !is_user_defined_network(name))
     }
 
     /// Returns whether the container is in a user-defined network, where it uses Docker's embedded
@@ -93,7 +94,7 @@ pub(super) fn parse_endpoints_and_addresses(
     let mut addresses = Vec::new();
 
     for (network, endpoint) in BTreeMap::from_iter(networks.unwrap_or_default()) {
-        if network_gets_interface(&network) {
+        if is_network_other_than_none_or_host(&network) {
             endpoints.push(ContainerEndpoint {
                 network,
                 id: endpoint.endpoint_id.unwrap_or_default(),

@@ -190,7 +190,7 @@ impl EngineClient {
     }
 
     /// Returns whether this Docker is too old for a network without IPv4.
-    pub fn requires_ipv4(&mut self, interrupt: &Interrupt) -> Result<bool> {
+    pub fn is_too_old_for_ipv6_only_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let major =
             self.run_request(NO_SUBJECT, interrupt, async |api| api.major_version().await)?;
         Ok(major.is_some_and(|major| major < FIRST_DOCKER_WITH_OPTIONAL_IPV4))
@@ -205,15 +205,17 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<()> {
         let request = build_create_network_request(name, spec, labels);
-        self.run_change(interrupt, async |api| {
-            let response = api.request_object(async |client| client.create_network(request).await);
+        self.run_mutating_request(interrupt, async |api| {
+            let response = api.request_json_object_with_timeout(async |client| {
+                client.create_network(request).await
+            });
             ChangeOutcome::from_response(response.await)
         })
     }
 
     /// Runs a request that changes something. A rejection becomes an error with the engine's own
     /// message.
-    fn run_change(
+    fn run_mutating_request(
         &mut self,
         interrupt: &Interrupt,
         request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<ChangeOutcome>,
@@ -232,7 +234,7 @@ impl EngineClient {
 
         Ok(entries
             .into_iter()
-            .filter_map(|entry| name_if_in_network(entry.summary, network))
+            .filter_map(|entry| container_name_if_in_network(entry.summary, network))
             .collect())
     }
 
@@ -243,9 +245,10 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<()> {
         let request = NetworkDisconnectRequest { container: container.into(), force: Some(true) };
-        self.run_change(interrupt, async |api| {
-            let response = api
-                .request_object(async |client| client.disconnect_network(network, request).await);
+        self.run_mutating_request(interrupt, async |api| {
+            let response = api.request_json_object_with_timeout(async |client| {
+                client.disconnect_network(network, request).await
+            });
             ChangeOutcome::from_response(response.await)
         })
     }
@@ -253,13 +256,16 @@ impl EngineClient {
     /// Returns whether Docker is currently pruning, by requesting a prune with invalid filters that
     /// match nothing. Docker rejects a concurrent prune before it reads the filters (moby's
     /// daemon/prune.go).
-    pub fn is_pruning(&mut self, interrupt: &Interrupt) -> Result<bool> {
+    pub fn is_docker_prune_running(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let filters =
             build_query_filter_map(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
         self.run_request(NO_SUBJECT, interrupt, async |api| {
-            let result =
-                api.request_object(async |client| client.prune_networks(options).await).await;
+            let result = api
+                .request_json_object_with_timeout(async |client| {
+                    client.prune_networks(options).await
+                })
+                .await;
             Ok(matches!(result, Err(EngineApiError::Refused { status: HTTP_CONFLICT, .. })))
         })
     }
@@ -302,7 +308,7 @@ impl EngineClient {
     ) -> Result<()> {
         let config_file = data_root.join(format!("containers/{container}/config.v2.json"));
         let mac = read_requested_mac(&config_file, network);
-        self.run_change(interrupt, async |api| {
+        self.run_mutating_request(interrupt, async |api| {
             reconnect_container(api, network, container.to_owned(), mac.clone()).await
         })?;
 
@@ -318,8 +324,9 @@ impl EngineClient {
 
     /// Removes a Docker network. Succeeds if no network has this id.
     pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
-        self.run_change(interrupt, async |api| {
-            let response = api.request_object(async |client| client.remove_network(id).await);
+        self.run_mutating_request(interrupt, async |api| {
+            let response = api
+                .request_json_object_with_timeout(async |client| client.remove_network(id).await);
             match response.await {
                 Err(error) if error.is_not_found() => Ok(ChangeOutcome::Done),
                 result => ChangeOutcome::from_response(result),
@@ -362,10 +369,11 @@ async fn list_networks(
     filters: &[(&str, &[&str])],
 ) -> EngineApiResult<Vec<Network>> {
     let options = ListNetworksOptions { filters: build_query_filter_map(filters) };
-    api.request_object(async |client| client.list_networks(Some(options)).await).await
+    api.request_json_object_with_timeout(async |client| client.list_networks(Some(options)).await)
+        .await
 }
 
-fn name_if_in_network(container: ContainerSummary, network: &str) -> Option<String> {
+fn container_name_if_in_network(container: ContainerSummary, network: &str) -> Option<String> {
     if !container.network_settings?.networks?.contains_key(network) {
         return None;
     }
@@ -471,6 +479,8 @@ async fn reconnect_container(
     endpoint.mac_address = mac;
 
     let request = NetworkConnectRequest { container, endpoint_config: Some(endpoint) };
-    let response = api.request_object(async |client| client.connect_network(name, request).await);
+    let response = api.request_json_object_with_timeout(async |client| {
+        client.connect_network(name, request).await
+    });
     ChangeOutcome::from_response(response.await)
 }

@@ -64,7 +64,9 @@ pub(super) fn list_port_bindings(container: &ContainerInspectResponse) -> Vec<Do
     {
         let any_host_port = PortBinding::default();
         for port in config.exposed_ports.iter().flatten() {
-            if explicit_bindings(host_config, port).is_none_or(<[PortBinding]>::is_empty) {
+            if find_host_bindings_of_container_port(host_config, port)
+                .is_none_or(<[PortBinding]>::is_empty)
+            {
                 bindings.extend(DockerPortBinding::parse(port, &any_host_port));
             }
         }
@@ -72,7 +74,7 @@ pub(super) fn list_port_bindings(container: &ContainerInspectResponse) -> Vec<Do
     bindings
 }
 
-fn explicit_bindings<'a>(
+fn find_host_bindings_of_container_port<'a>(
     host_config: &'a HostConfig,
     container_port: &str,
 ) -> Option<&'a [PortBinding]> {

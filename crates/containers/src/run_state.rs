@@ -115,7 +115,12 @@ fn classify_run_state(
         // since.
         let uptime_secs = started_at.map_or(0, |time| (now - time).whole_seconds().abs());
         let failed_checks = state.health.and_then(|health| health.failing_streak);
-        return classify_running(container.health, failed_checks, restarts, uptime_secs);
+        return classify_running_container_health(
+            container.health,
+            failed_checks,
+            restarts,
+            uptime_secs,
+        );
     }
 
     // The container has no process, so gather the facts about its end. Where Docker has no record
@@ -152,7 +157,7 @@ impl StoppedContainer {
     /// Returns whether the container's end deserves a report. It does for a server, for a container
     /// that a signal killed, and for a supervised container that failed. Any other container may be
     /// a short-lived job, whose user already sees the failure.
-    fn is_worth_reporting(&self) -> bool {
+    fn is_container_exit_worth_reporting(&self) -> bool {
         let was_killed_by_signal = self.exit_code > SIGNAL_EXIT_CODE_BASE;
         let failed_despite_supervision = self.exit_code != 0 && self.has_health_check_or_restarts;
         self.is_server || was_killed_by_signal || failed_despite_supervision
@@ -160,7 +165,7 @@ impl StoppedContainer {
 
     /// A failed start is checked first, because such a container may never have started.
     fn classify(self) -> ContainerRunState {
-        let is_worth_reporting = self.is_worth_reporting();
+        let is_worth_reporting = self.is_container_exit_worth_reporting();
         if is_worth_reporting && let Some(error) = self.start_error {
             return ContainerRunState::CannotStart(error);
         }
@@ -180,7 +185,7 @@ impl StoppedContainer {
 
 /// Classifies a container that has a process. `failed_checks` is the number of health checks that
 /// have failed in a row.
-fn classify_running(
+fn classify_running_container_health(
     health: Option<BackendHealth>,
     failed_checks: Option<i64>,
     restarts: i64,

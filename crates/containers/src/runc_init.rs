@@ -42,7 +42,7 @@ static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<ProcessId>> = Mutex::new(BTreeSet:
 /// when Docker appears to have begun connecting them.
 pub fn list_starting_container_ids() -> Vec<String> {
     let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
-    let mut waiting = find_waiting_inits(&mut non_runc_cache);
+    let mut waiting = scan_for_runc_init_processes(&mut non_runc_cache);
 
     waiting.dedup_by(|a, b| a.container_id == b.container_id);
     waiting.sort_by_cached_key(|WaitingInit { pid, .. }| {
@@ -54,7 +54,7 @@ pub fn list_starting_container_ids() -> Vec<String> {
 
 /// Returns the runc init processes in PID order. Replaces `non_runc_cache` with the current
 /// processes that are not runc's.
-fn find_waiting_inits(non_runc_cache: &mut BTreeSet<ProcessId>) -> Vec<WaitingInit> {
+fn scan_for_runc_init_processes(non_runc_cache: &mut BTreeSet<ProcessId>) -> Vec<WaitingInit> {
     let mut waiting = Vec::new();
     let mut non_runc = BTreeSet::new();
     for process in list_processes() {

@@ -6,7 +6,9 @@ use bollard::models::MountPoint;
 
 use crate::{Container, EngineClient, EngineLabels, ListedContainer};
 use netpipe_base::Result;
-use netpipe_spec::stateful::{StatefulContainer, declares_replicas, replaceable_compose_service};
+use netpipe_spec::stateful::{
+    StatefulContainer, compose_service_unless_one_off_container, declares_replicas,
+};
 use netpipe_sys::signal::Interrupt;
 
 /// The directories for sockets and logs.
@@ -35,7 +37,7 @@ const SETTINGS_EXTENSIONS: [&str; 18] = [
 ];
 
 /// Returns whether a bind mount is a file of settings, or a directory of them such as `conf.d`.
-fn is_named_like_settings(source: &Path, destination: &Path) -> bool {
+fn is_mount_named_like_config(source: &Path, destination: &Path) -> bool {
     let Some(extension) = destination.extension().map(|text| text.to_string_lossy()) else {
         return false;
     };
@@ -63,7 +65,7 @@ pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool
     if is_engine_volume {
         return destination != Path::new("/tmp");
     }
-    if is_named_like_settings(source, destination) || is_below(&SETTINGS_DIRS) {
+    if is_mount_named_like_config(source, destination) || is_below(&SETTINGS_DIRS) {
         return false;
     }
     let is_mixed_dir = MIXED_DIRS.iter().any(|dir| destination == Path::new(dir));
@@ -83,13 +85,13 @@ pub(super) fn has_data_volume(mounts: Option<&[MountPoint]>) -> bool {
 
 impl Container {
     /// Describes the container if it is stateful. Its labels must not include its image's.
-    pub fn to_stateful(&self) -> Option<Box<StatefulContainer>> {
+    pub fn describe_container_if_stateful(&self) -> Option<Box<StatefulContainer>> {
         let is_stateful = self.has_volume && !declares_replicas(&self.labels);
         is_stateful.then(|| {
             Box::new(StatefulContainer {
                 id: self.id.clone(),
                 name: self.name.clone(),
-                compose: replaceable_compose_service(&self.labels),
+                compose: compose_service_unless_one_off_container(&self.labels),
                 engine: None,
                 described_in: self.described_in.clone(),
             })
@@ -123,7 +125,7 @@ impl EngineClient {
         if declares_replicas(&labels) {
             self.remove_image_labels(&mut labels, interrupt)?;
         }
-        let mut stateful = container.with_labels(labels).to_stateful();
+        let mut stateful = container.with_labels(labels).describe_container_if_stateful();
         if let Some(stateful) = &mut stateful {
             stateful.engine = Some(self.socket_path_on_host());
         }

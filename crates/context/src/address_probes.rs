@@ -2,7 +2,7 @@
 //!
 //! A probe must wait for a timeout, and planning holds locks that other commands need. So the first
 //! planning pass merely queues the address and reports it as free. It ends with
-//! `fail_and_schedule_if_pending`, whose error releases the locks. The caller then sends the
+//! `schedule_requested_probes_and_fail_if_any`, whose error releases the locks. The caller then sends the
 //! probes, stores their answers here, and plans again.
 
 use std::cell::{OnceCell, RefCell};
@@ -61,7 +61,7 @@ pub struct EarlyAnswer {
 }
 
 impl EarlyAnswer {
-    fn is_fresh(&self) -> bool {
+    fn is_early_probe_result_fresh(&self) -> bool {
         self.time.elapsed() < EARLY_ANSWER_LIFETIME
     }
 }
@@ -101,10 +101,13 @@ impl AddressProbeTracker {
     }
 
     /// Returns the owner, if any, of each address that was probed on the segment.
-    pub fn answers_on_segment(&self, segment: ProbeSegmentId) -> BTreeMap<IpAddr, Option<Mac>> {
+    pub fn probed_ip_owners_on_segment(
+        &self,
+        segment: ProbeSegmentId,
+    ) -> BTreeMap<IpAddr, Option<Mac>> {
         let mut owners = BTreeMap::new();
         for ((id, ip), answer) in &*self.early_answers.borrow() {
-            if *id == segment && answer.is_fresh() {
+            if *id == segment && answer.is_early_probe_result_fresh() {
                 owners.insert(*ip, answer.owner);
             }
         }
@@ -126,7 +129,7 @@ impl AddressProbeTracker {
 
         // An early owner refuses nothing, because this command may have removed it since.
         if let Some(answer) = self.early_answers.borrow_mut().remove(&key)
-            && answer.is_fresh()
+            && answer.is_early_probe_result_fresh()
             && answer.owner.is_none()
         {
             self.answers.borrow_mut().insert(key, None);
@@ -140,7 +143,7 @@ impl AddressProbeTracker {
 
     /// Fails if planning since the last call has requested probes, and schedules those probes for
     /// sending.
-    pub fn fail_and_schedule_if_pending(&self) -> Result<()> {
+    pub fn schedule_requested_probes_and_fail_if_any(&self) -> Result<()> {
         let requested = self.requested.take();
         if requested.is_empty() {
             return Ok(());

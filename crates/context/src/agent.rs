@@ -215,7 +215,7 @@ pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
 
 pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
     let error_message = || "the agent did not respond".to_owned();
-    let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
+    let line = connect_to_agent_and_read_lines(state_dir, Some(timeout))?.next();
     let line = line.ok_or_else(|| Error::unreachable(error_message()))?;
     serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
 }
@@ -225,7 +225,7 @@ pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<
 pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
     // The first line is the agent's status, not an event.
     let timeout = None;
-    for line in connect_and_read_lines(state_dir, timeout)?.skip(1) {
+    for line in connect_to_agent_and_read_lines(state_dir, timeout)?.skip(1) {
         let line = line.or_fail_with(|| "the connection to the agent was lost".into())?;
         let event = serde_json::from_str(&line);
         on_event(&event.or_fail_with(|| "the agent sent an invalid response".into())?)?;
@@ -235,7 +235,7 @@ pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<
 
 /// Connects to the agent's socket, and returns the lines that the agent sends. `timeout` limits
 /// each read.
-fn connect_and_read_lines(
+fn connect_to_agent_and_read_lines(
     state_dir: &Path,
     timeout: Option<Duration>,
 ) -> Result<impl Iterator<Item = std::io::Result<String>>> {
@@ -345,7 +345,7 @@ const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a request to the DNS server, and returns the connection without waiting for the reply.
 /// Returns `None` if no server is running or sending fails.
-pub fn connect_and_write_dns_request(
+pub fn send_dns_control_request_no_wait(
     state_dir: &Path,
     request: &DnsControlRequest,
 ) -> Option<UnixStream> {
@@ -359,8 +359,8 @@ pub fn connect_and_write_dns_request(
 
 /// Sends a request to the DNS server, and returns its reply. Returns `None` if no server is running
 /// or the server does not reply in time.
-pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
-    let mut stream = connect_and_write_dns_request(state_dir, request)?;
+pub fn call_dns_control_socket(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
+    let mut stream = send_dns_control_request_no_wait(state_dir, request)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok()?;
     Some(answer)
@@ -368,14 +368,14 @@ pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<
 
 /// Sends a request to a DNS server that may be restarting, and retries until it replies or time
 /// runs out.
-pub fn call_dns_server_with_retries<T: DeserializeOwned>(
+pub fn call_dns_control_socket_with_retries<T: DeserializeOwned>(
     state_dir: &Path,
     request: &DnsControlRequest,
 ) -> Option<T> {
-    let timer =
-        Interrupt::default().retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
+    let timer = Interrupt::default()
+        .new_interruptible_retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
-        let answer = call_dns_server(state_dir, request)
+        let answer = call_dns_control_socket(state_dir, request)
             .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         if answer.is_some() || !timer.sleep_before_retry().ok()? {
             return answer;
@@ -386,7 +386,7 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
 /// Makes a running DNS server reload a container's access lists, and waits for its reply. A failure
 /// or timeout is ignored.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
-    call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
+    call_dns_control_socket(state_dir, &DnsControlRequest::Follow(cookie));
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ impl OriginalAttachArgv {
 
     /// Formats the command with some positional arguments replaced. An empty replacement removes
     /// the argument.
-    pub fn format_with_replacements(&self, replacements: &[(usize, &str)]) -> String {
+    pub fn format_command_with_replaced_args(&self, replacements: &[(usize, &str)]) -> String {
         let mut arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
         for (position, argument) in replacements {
             if let Some(index) = self.positional_indices.get(*position) {

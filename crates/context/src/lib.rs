@@ -69,8 +69,8 @@ type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 /// A context can be derived from another in several ways, which differ in what the two share:
 ///
 /// - `clone` shares the open records, the locks and the warnings.
-/// - `for_origin` shares the same, but attributes the request to another origin.
-/// - `ignoring_signals` shares the same, but no signal interrupts it.
+/// - `clone_with_request_origin` shares the same, but attributes the request to another origin.
+/// - `clone_ignoring_signals` shares the same, but no signal interrupts it.
 /// - `with_record_store` shares no state, and uses the store that the caller has opened.
 /// - `with_new_store_connection` shares no state, and opens the same store again.
 /// - `to_uninterruptible` does that too, and also ignores signals.
@@ -144,21 +144,21 @@ impl Context {
             first_netns_scan: Rc::default(),
             probes: Rc::default(),
             bridge_mtu_limits: Rc::default(),
-            bridge_port_samples: port_sample::BridgePortSamples::get_shared_or_new(),
+            bridge_port_samples: port_sample::BridgePortSamples::get_shared_port_samples_or_new(),
             engine_answers: Rc::default(),
             bulk_change: None,
         }
     }
 
     #[must_use]
-    pub fn for_origin(&self, origin: RequestOrigin) -> Self {
+    pub fn clone_with_request_origin(&self, origin: RequestOrigin) -> Self {
         Self { origin, ..self.clone() }
     }
 
     /// Returns a context for finishing what has begun, which shares this context's records, locks
     /// and warnings.
     #[must_use]
-    pub fn ignoring_signals(&self) -> Self {
+    pub fn clone_ignoring_signals(&self) -> Self {
         Self { interrupt: Interrupt::default(), ..self.clone() }
     }
 
@@ -210,7 +210,11 @@ impl Context {
     /// Ends the process's last request: updates the local copy, prints the collected warnings, and
     /// passes `outcome` on. The context is leaked: closing the store writes nothing, so freeing it
     /// would only take time.
-    pub fn finish_request<T>(self, warn: WarningPrinter<'_>, outcome: Result<T>) -> Result<T> {
+    pub fn refresh_local_copy_and_print_warnings<T>(
+        self,
+        warn: WarningPrinter<'_>,
+        outcome: Result<T>,
+    ) -> Result<T> {
         self.records.refresh_local_copy(&outcome);
 
         for warning in self.take_warnings() {
@@ -248,7 +252,8 @@ impl Context {
 
             // Retry on a new connection, because the previous one may have fallen back to the local
             // copy. Give the store, which has just returned, time to elect a leader.
-            let access_mode = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
+            let access_mode =
+                StoreAccessMode::restore_access_mode_with_timeout(records::ELECTION_TIMEOUT);
             attempt_ctx.records =
                 Rc::new(RecordStore::open(self.records.config().clone(), access_mode));
             outcome = work(&attempt_ctx);
@@ -279,7 +284,7 @@ impl Context {
 
     /// Finds a path to the network namespace with this cookie. The result may be as old as this
     /// context's first such call.
-    pub fn find_netns_path(&self, cookie: u64) -> Option<PathBuf> {
+    pub fn find_netns_path_by_cookie(&self, cookie: u64) -> Option<PathBuf> {
         other_netns::find_path_by_cookie(cookie, *self.first_netns_scan.get_or_init(Instant::now))
     }
 
@@ -316,7 +321,7 @@ impl Context {
         Ok(())
     }
 
-    pub fn fabric_overlay(&self) -> Option<LocalOverlayConfig> {
+    pub fn local_fabric_overlay_config(&self) -> Option<LocalOverlayConfig> {
         self.membership.as_deref().map(FabricMembership::overlay_config)
     }
 

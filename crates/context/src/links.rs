@@ -52,7 +52,7 @@ pub fn has_owner_mark(link: &Link) -> bool {
 
 /// Returns the names whose present link passes its test, for a deletion by name: another program may
 /// have a link of that name by now. A link that cannot be looked up is left out.
-pub fn select_own(
+pub fn filter_link_names_still_owned(
     netlink: &mut NetlinkSocket,
     candidates: impl IntoIterator<Item = (IfName, impl Fn(&Link) -> bool)>,
 ) -> Vec<IfName> {
@@ -122,38 +122,38 @@ impl Context {
     /// alternative name. An alternative name is kept if attachments are recorded under it, as
     /// after the link was renamed. An unknown name is returned unchanged.
     pub fn canonical_link_name(&self, name: &IfName) -> Result<IfName> {
-        let replacement = self.find_primary_name_to_record(name)?;
+        let replacement = self.resolve_altname_to_primary_name(name)?;
         Ok(replacement.unwrap_or_else(|| name.clone()))
     }
 
     /// Returns the link's primary name, if that should be recorded instead of `name`. `None` means
     /// that `name` stays. Also caches the names of the link.
-    fn find_primary_name_to_record(&self, name: &IfName) -> Result<Option<IfName>> {
+    fn resolve_altname_to_primary_name(&self, name: &IfName) -> Result<Option<IfName>> {
         if self.records.link_names.is_primary_name(name) {
             return Ok(None);
         }
         let Some(link) = find(&mut self.open_host_netlink()?, name)? else {
             return Ok(None);
         };
-        self.records.link_names.insert_link(&link);
+        self.records.link_names.insert_link_altnames_into_cache(&link);
 
         if let Ok(primary_name) = link.name.parse::<IfName>()
             && primary_name != *name
-            && !self.registry()?.link_is_used(name)?
+            && !self.registry()?.is_link_used_by_attachment(name)?
         {
             return Ok(Some(primary_name));
         }
         Ok(None)
     }
 
-    fn cache_link_names(&self, name: &IfName) -> Result<()> {
-        self.find_primary_name_to_record(name).map(drop)
+    fn cache_link_name_and_altnames(&self, name: &IfName) -> Result<()> {
+        self.resolve_altname_to_primary_name(name).map(drop)
     }
 
     /// Returns whether the host has a link with this name. A later [`Self::canonical_link_name`]
     /// reuses the lookup.
     pub fn has_host_link(&self, name: &IfName) -> Result<bool> {
-        self.cache_link_names(name)?;
+        self.cache_link_name_and_altnames(name)?;
         let name_cache = &self.records.link_names;
         let is_cached = name_cache.is_primary_name(name) || name_cache.is_altname(name);
         // A link is not cached if its primary name is not a valid netpipe interface name, so also
@@ -162,11 +162,11 @@ impl Context {
     }
 
     /// Returns whether any attachment uses a link, under any of the link's names. The registry's
-    /// `link_is_used` checks only one name.
-    pub fn is_link_used(&self, name: &IfName) -> Result<bool> {
-        self.cache_link_names(name)?;
+    /// `is_link_used_by_attachment` checks only one name.
+    pub fn is_link_used_by_any_attachment(&self, name: &IfName) -> Result<bool> {
+        self.cache_link_name_and_altnames(name)?;
         for name in self.records.link_names.name_and_altnames(name) {
-            if self.registry()?.link_is_used(&name)? {
+            if self.registry()?.is_link_used_by_attachment(&name)? {
                 return Ok(true);
             }
         }

@@ -5,7 +5,7 @@
 //! A fixed order prevents deadlocks. Locks of one kind are taken in the order of their buckets. A
 //! change of a bridge or tunnel takes the kinds in this order:
 //!
-//! - `lock_link_changes`, one lock for all such changes.
+//! - `lock_bridge_and_tunnel_changes`, one lock for all such changes.
 //! - `lock_target`, for each container or namespace that is affected.
 //! - `lock_tunnel`, for the tunnel.
 //! - `lock_bridge` or `lock_links`, for bridges and NICs.
@@ -92,13 +92,13 @@ impl Context {
 
     /// Locks a bridge, or a NIC with its VLANs.
     pub fn lock_bridge(&self, name: &IfName) -> Result<FileLock> {
-        self.lock_base_link(name, &self.interrupt)
+        self.lock_link_or_its_vlan_parent(name, &self.interrupt)
     }
 
     /// Locks a bridge like [`Context::lock_bridge`], but no signal ends the wait. For work that
     /// must finish.
     pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<FileLock> {
-        self.lock_base_link(name, &Interrupt::default())
+        self.lock_link_or_its_vlan_parent(name, &Interrupt::default())
     }
 
     /// Locks a bridge, the NIC that becomes its port, and the host's routes, some of which may move
@@ -119,7 +119,7 @@ impl Context {
         netlink: &mut NetlinkSocket,
         names: &BTreeSet<&IfName>,
     ) -> Result<(Vec<FileLock>, HostLinksByName)> {
-        self.lock_base_links(netlink, names, &self.interrupt)
+        self.lock_links_or_their_vlan_parents(netlink, names, &self.interrupt)
     }
 
     /// Locks links like [`Context::lock_links`], but no signal ends the wait.
@@ -128,22 +128,29 @@ impl Context {
         netlink: &mut NetlinkSocket,
         names: &BTreeSet<&IfName>,
     ) -> Result<(Vec<FileLock>, HostLinksByName)> {
-        self.lock_base_links(netlink, names, &Interrupt::default())
+        self.lock_links_or_their_vlan_parents(netlink, names, &Interrupt::default())
     }
 
     /// Locks the link `name` or, for a VLAN link, the NIC below it. A single name yields exactly
     /// one lock.
-    fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
+    fn lock_link_or_its_vlan_parent(
+        &self,
+        name: &IfName,
+        interrupt: &Interrupt,
+    ) -> Result<FileLock> {
         let names = BTreeSet::from([name]);
-        let (mut locks, _) =
-            self.lock_base_links(&mut self.open_host_netlink()?, &names, interrupt)?;
+        let (mut locks, _) = self.lock_links_or_their_vlan_parents(
+            &mut self.open_host_netlink()?,
+            &names,
+            interrupt,
+        )?;
         let lock = locks.pop();
         lock.ok_or_else(|| Error::failed(format!("`{name}` has no lock")))
     }
 
     /// Locks the base link of each of `names`: the link itself or, for a VLAN link, the NIC below
     /// it. Returns the links as read under the locks.
-    fn lock_base_links(
+    fn lock_links_or_their_vlan_parents(
         &self,
         netlink: &mut NetlinkSocket,
         names: &BTreeSet<&IfName>,
@@ -153,7 +160,7 @@ impl Context {
         // kernel.
         let mut expected_bases = BaseLinksByBucket::new();
         for name in names {
-            insert_base_link(&mut expected_bases, name.as_str());
+            add_vlan_parent_name_to_lock_set(&mut expected_bases, name.as_str());
         }
 
         loop {
@@ -186,20 +193,20 @@ impl Context {
 
     /// Locks the routers' service tables. This is a separate lock so that a stopping backend need
     /// not wait for the routes lock, which every start and stop with a published port holds.
-    pub fn lock_services(&self) -> Result<FileLock> {
+    pub fn lock_router_service_tables(&self) -> Result<FileLock> {
         lock::acquire_exclusive(&self.state_dir, "services", "all", &self.interrupt)
     }
 
     /// Takes the lock that is held throughout a change of a bridge or tunnel. Such a change
     /// releases the object's own lock while it updates attachments. All bridges and tunnels share
     /// this lock, because a bridge and its tunnels limit the same MTUs.
-    pub fn lock_link_changes(&self) -> Result<FileLock> {
+    pub fn lock_bridge_and_tunnel_changes(&self) -> Result<FileLock> {
         lock::acquire_exclusive(&self.state_dir, "change", "bridges and tunnels", &self.interrupt)
     }
 
     /// Takes the lock that commands share while they put off updating the tunnels' table, the
     /// notrack table or the engines' files. Without it, the agent just makes the update first.
-    pub fn try_lock_deferred_updates(&self) -> Option<FileLock> {
+    pub fn try_share_deferred_updates_lock(&self) -> Option<FileLock> {
         lock::acquire_shared(&self.state_dir, "deferred", "updates", &self.interrupt).ok()
     }
 
@@ -234,7 +241,7 @@ const MAX_LINK_NESTING: usize = 8;
 
 type BaseLinksByBucket = BTreeMap<u8, String>;
 
-fn insert_base_link(bases: &mut BaseLinksByBucket, link_name: &str) {
+fn add_vlan_parent_name_to_lock_set(bases: &mut BaseLinksByBucket, link_name: &str) {
     let base = strip_vlan_suffix(link_name);
     bases.insert(lock::hash_name_to_lock_bucket(base), base.to_owned());
 }
@@ -254,10 +261,10 @@ impl LinkLockScope {
             // A VLAN may have any name, so ask the kernel for its NIC. For a missing link, the name
             // must do.
             let lowest_name = match &link {
-                Some(link) => find_lowest_link_name(netlink, name, link.clone())?,
+                Some(link) => find_vlan_bottom_parent_name(netlink, name, link.clone())?,
                 None => name.to_string(),
             };
-            insert_base_link(&mut found.bases, &lowest_name);
+            add_vlan_parent_name_to_lock_set(&mut found.bases, &lowest_name);
             found.links.insert(name.clone(), link);
         }
         Ok(found)
@@ -266,7 +273,11 @@ impl LinkLockScope {
 
 /// Follows a VLAN link down to its NIC, and returns the name of the last link found. `name` is for
 /// error messages.
-fn find_lowest_link_name(netlink: &mut NetlinkSocket, name: &IfName, link: Link) -> Result<String> {
+fn find_vlan_bottom_parent_name(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    link: Link,
+) -> Result<String> {
     let mut lowest_name = String::new();
     let mut current = link;
     for _ in 0..MAX_LINK_NESTING {

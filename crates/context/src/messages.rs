@@ -1,7 +1,7 @@
 //! Helpers for what the user reads: the prefix of an error, and descriptions of planned steps.
 
 use netpipe_base::{NsenterPrefix, Result};
-pub use netpipe_exec::mtu_pin::with_pin_steps;
+pub use netpipe_exec::mtu_pin::with_mtu_pin_steps_for_dry_run;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};
 
 pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -9,7 +9,10 @@ pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T
 }
 
 pub fn steps_to_shell_commands(steps: &[Step], enter: &NsenterPrefix) -> Vec<String> {
-    with_pin_steps(steps).iter().map(|step| step.to_shell_command_in_plan(steps, enter)).collect()
+    with_mtu_pin_steps_for_dry_run(steps)
+        .iter()
+        .map(|step| step.to_shell_command_in_plan(steps, enter))
+        .collect()
 }
 
 pub fn plan_to_shell_commands(

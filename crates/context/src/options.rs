@@ -160,8 +160,11 @@ impl HostGlobalOptions {
     ///   does.
     /// - The store options of `defaults` are ignored if `self` names another store.
     pub fn with_defaults_from(&self, defaults: &Self) -> Self {
-        let default_engine =
-            if engine_socket::is_set_in_environment() { None } else { defaults.engine.clone() };
+        let default_engine = if engine_socket::is_docker_host_or_context_env_set() {
+            None
+        } else {
+            defaults.engine.clone()
+        };
         Self {
             state_dir: first_some_cloned(&self.state_dir, &defaults.state_dir),
             engine: first_some_cloned(&self.engine, &default_engine),
@@ -196,7 +199,7 @@ impl HostGlobalOptions {
     }
 
     /// Returns each option's name and its value, or `None` if it is not set. Passwords are omitted.
-    pub fn name_value_pairs(&self) -> Vec<(&'static str, Option<Value>)> {
+    pub fn list_option_names_and_values(&self) -> Vec<(&'static str, Option<Value>)> {
         let remote = &self.remote;
         let format_store = |store: &KvOptionValue| match store {
             KvOptionValue::Embedded => EMBEDDED_STORE_KEYWORD.to_owned(),
@@ -428,7 +431,7 @@ mod tests {
         let command = super::HostGlobalOptions::augment_args(clap::Command::new("netpipe"));
         let options: Vec<_> =
             command.get_arguments().filter_map(|argument| argument.get_long()).collect();
-        let entries = super::HostGlobalOptions::default().name_value_pairs();
+        let entries = super::HostGlobalOptions::default().list_option_names_and_values();
         assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
     }
 

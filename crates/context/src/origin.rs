@@ -1,7 +1,7 @@
 //! Says who has asked for the current operation: the user, a file of `netpipe apply`, or a
 //! container engine.
 //!
-//! Operations ask about a consequence, such as `leaves_link_on_host`, instead of checking for a
+//! Operations ask about a consequence, such as `is_link_left_on_host_for_engine`, instead of checking for a
 //! particular engine. That keeps the knowledge of each engine's quirks in one place.
 
 use std::rc::Rc;
@@ -75,7 +75,7 @@ impl RequestOrigin {
         }
     }
 
-    pub fn driver_call(&self) -> Option<&NetworkDriverCall> {
+    pub fn as_network_driver_call(&self) -> Option<&NetworkDriverCall> {
         match self {
             Self::Driver(call) => Some(call),
             _ => None,
@@ -83,7 +83,7 @@ impl RequestOrigin {
     }
 
     pub fn engine_network(&self) -> Option<&EngineNetworkMembership> {
-        self.driver_call().map(|call| &call.network)
+        self.as_network_driver_call().map(|call| &call.network)
     }
 
     /// Returns whether an engine is waiting for this request. The engine keeps the container locked
@@ -97,26 +97,26 @@ impl RequestOrigin {
     ///
     /// True if the user has asked for that, and while the container's programs cannot have changed
     /// the link: they have not started, or the link is still on the host.
-    pub fn forces_netns_repair(&self) -> bool {
-        matches!(self, Self::CheckInside | Self::Hook(_)) || self.leaves_link_on_host()
+    pub fn may_repair_even_net_admin_container(&self) -> bool {
+        matches!(self, Self::CheckInside | Self::Hook(_)) || self.is_link_left_on_host_for_engine()
     }
 
     /// Returns whether the engine's API is blocked until this request finishes.
-    pub fn blocks_engine_api(&self) -> bool {
+    pub fn is_engine_api_blocked_by_hook(&self) -> bool {
         matches!(self, Self::Hook(_))
     }
 
     /// Returns whether the container's new link is only created, and left on the host for the
     /// engine to move.
-    pub fn leaves_link_on_host(&self) -> bool {
-        self.driver_call().is_some_and(|call| call.sandbox.is_none())
+    pub fn is_link_left_on_host_for_engine(&self) -> bool {
+        self.as_network_driver_call().is_some_and(|call| call.sandbox.is_none())
     }
 
     pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
         let Some(network) = &record.engine_network else {
             return Ok(());
         };
-        if self.driver_call().is_some() {
+        if self.as_network_driver_call().is_some() {
             return Ok(());
         }
 

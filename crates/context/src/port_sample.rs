@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::links::has_owner_mark;
 use netpipe_base::lock_ignoring_poison;
-use netpipe_registry::tunnel::is_tunnel_mark;
+use netpipe_registry::tunnel::is_tunnel_owner_mark;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 
@@ -30,11 +30,11 @@ struct PortSample {
 impl BridgePortSamples {
     /// Clears the process's samples, and lets all later contexts share them. The caller must call this
     /// again whenever a card joins a bridge or grows.
-    pub fn clear_and_share() {
+    pub fn reset_and_share_process_port_samples() {
         SHARED.get_or_init(Self::default).clear();
     }
 
-    pub(crate) fn get_shared_or_new() -> Self {
+    pub(crate) fn get_shared_port_samples_or_new() -> Self {
         SHARED.get().cloned().unwrap_or_default()
     }
 
@@ -47,13 +47,13 @@ impl BridgePortSamples {
         // The lock is held throughout, so that no list from before a `clear` is stored after it.
         let mut samples = lock_ignoring_poison(&self.0);
         if let Some(sample) = samples.get_mut(&bridge.index)
-            && let Some(ports) = sample.read_if_current(netlink, bridge)?
+            && let Some(ports) = sample.reread_sampled_ports_unless_stale(netlink, bridge)?
         {
             return Ok(ports);
         }
 
         let ports = link::list_bridge_ports(netlink, bridge.index)?;
-        let follows_ports = has_mtu_of_narrowest(bridge, &ports);
+        let follows_ports = bridge_mtu_equals_lowest_port_mtu(bridge, &ports);
         let (mut veths, mut sampled): (Vec<_>, Vec<_>) = ports.into_iter().partition(is_own_veth);
         veths.sort_by_key(|port| Reverse(port.mtu));
         let sample = PortSample {
@@ -70,7 +70,7 @@ impl BridgePortSamples {
 
 impl PortSample {
     /// Returns `None` if the sample no longer accounts for the bridge's MTU.
-    fn read_if_current(
+    fn reread_sampled_ports_unless_stale(
         &mut self,
         netlink: &mut NetlinkSocket,
         bridge: &Link,
@@ -97,14 +97,15 @@ impl PortSample {
                 return Ok(None);
             }
         }
-        Ok((has_mtu_of_narrowest(bridge, &ports) == self.follows_ports).then_some(ports))
+        Ok((bridge_mtu_equals_lowest_port_mtu(bridge, &ports) == self.follows_ports)
+            .then_some(ports))
     }
 }
 
-fn has_mtu_of_narrowest(bridge: &Link, ports: &[Link]) -> bool {
+fn bridge_mtu_equals_lowest_port_mtu(bridge: &Link, ports: &[Link]) -> bool {
     ports.iter().map(|port| port.mtu).min() == Some(bridge.mtu)
 }
 
 fn is_own_veth(port: &Link) -> bool {
-    has_owner_mark(port) && !port.alias.as_deref().is_some_and(is_tunnel_mark)
+    has_owner_mark(port) && !port.alias.as_deref().is_some_and(is_tunnel_owner_mark)
 }

@@ -84,9 +84,9 @@ impl HostGlobalOptions {
         let fabric_store = build_fabric_store_config(&membership, &settings.state_dir)?;
         settings.remote = Some(match settings.remote.take() {
             Some(configured) => {
-                let configured = membership.replace_former_urls(configured)?;
-                let merged = merge_with_fabric_store(configured, fabric_store)?;
-                membership.complete_etcd_credentials(&settings.state_dir, merged)?
+                let configured = membership.substitute_current_etcd_urls(configured)?;
+                let merged = merge_configured_and_fabric_store(configured, fabric_store)?;
+                membership.fill_in_fabric_etcd_credentials(&settings.state_dir, merged)?
             }
             None => fabric_store,
         });
@@ -129,7 +129,7 @@ fn build_fabric_store_config(
 
 /// Keeps the `configured` store, whose credentials for the fabric's etcd may be newer. Fails unless
 /// it is the fabric's store.
-fn merge_with_fabric_store(
+fn merge_configured_and_fabric_store(
     mut configured: SharedStoreConfig,
     fabric_store: SharedStoreConfig,
 ) -> Result<SharedStoreConfig> {
@@ -187,7 +187,7 @@ impl ResolvedHostOptions {
         } else {
             // The embedded store keeps the name under which it first recorded the host, even if the
             // machine has been renamed since.
-            let (name, is_certain) = records::resolve_host_name(&self.state_dir)?;
+            let (name, is_certain) = records::determine_own_host_name(&self.state_dir)?;
             saves_host_name = is_certain;
             name
         };

@@ -140,7 +140,10 @@ impl SettingsFile {
         // one.
         let document = Document::parse(text.as_str()).map_err(|error| {
             let message = error.message().lines().collect::<Vec<_>>().join(", ");
-            source.locate_error(&Error::usage(message), source.line_of(error.span()))
+            source.prefix_error_with_file_and_line(
+                &Error::usage(message),
+                source.line_number_of_span(error.span()),
+            )
         })?;
 
         // Every top-level key other than `[member]` is a global option. Remember each one's line,
@@ -150,10 +153,10 @@ impl SettingsFile {
             if key == MEMBER_TOML_TABLE
                 && let Some(table) = item.as_table_like()
             {
-                file.member = Some(file.parse_member_table(table, &source)?);
+                file.member = Some(file.parse_kv_serve_settings_table(table, &source)?);
             } else {
-                let line = source.line_of(document.key(key).and_then(Key::span));
-                file.parse_global_option(key, item, &source, line)?;
+                let line = source.line_number_of_span(document.key(key).and_then(Key::span));
+                file.parse_and_set_global_option(key, item, &source, line)?;
                 line_by_option.insert(key, line);
             }
         }
@@ -163,31 +166,31 @@ impl SettingsFile {
         Ok(file)
     }
 
-    fn parse_member_table(
+    fn parse_kv_serve_settings_table(
         &self,
         table: &dyn TableLike,
         source: &SourceText<'_>,
     ) -> Result<KvServeSettings> {
         let mut member = KvServeSettings::new();
         for (key, item) in table.iter() {
-            let line = source.line_of(table.key(key).and_then(Key::span));
+            let line = source.line_number_of_span(table.key(key).and_then(Key::span));
             let (name, value) = self
                 .toml_item_to_json(key, item)
                 .and_then(|value| parse_kv_serve_option(key, &value))
-                .map_err(|error| source.locate_error(&error, line))?;
+                .map_err(|error| source.prefix_error_with_file_and_line(&error, line))?;
             member.insert(name, value);
         }
         Ok(member)
     }
 
-    fn parse_global_option(
+    fn parse_and_set_global_option(
         &mut self,
         key: &str,
         item: &Item,
         source: &SourceText<'_>,
         line: usize,
     ) -> Result<()> {
-        let locate = |error: Error| source.locate_error(&error, line);
+        let locate = |error: Error| source.prefix_error_with_file_and_line(&error, line);
         let value = self.toml_item_to_json(key, item).map_err(locate)?;
         self.set_option(key, &value).map_err(locate)?;
         self.option_sources.insert(key.into(), format!("{}:{line}", source.shown_path));
@@ -261,12 +264,12 @@ struct SourceText<'a> {
 
 impl SourceText<'_> {
     /// Returns the number of the line in which `span` starts, or 1 if there is no span.
-    fn line_of(&self, span: Option<std::ops::Range<usize>>) -> usize {
+    fn line_number_of_span(&self, span: Option<std::ops::Range<usize>>) -> usize {
         let preceding_bytes = self.text.bytes().take(span.map_or(0, |span| span.start));
         1 + preceding_bytes.filter(|byte| *byte == b'\n').count()
     }
 
-    fn locate_error(&self, error: &Error, line: usize) -> Error {
+    fn prefix_error_with_file_and_line(&self, error: &Error, line: usize) -> Error {
         let shown_path = &self.shown_path;
         let mut located_error = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
         for hint in error.hints() {
@@ -285,7 +288,7 @@ fn check_prerequisites(
         for prerequisite in list_prerequisite_keys(key) {
             if !line_by_option.contains_key(prerequisite) {
                 let error = Error::usage(format!("`{key}` needs `{prerequisite}`"));
-                return Err(source.locate_error(&error, *line));
+                return Err(source.prefix_error_with_file_and_line(&error, *line));
             }
         }
     }

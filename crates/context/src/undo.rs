@@ -79,7 +79,7 @@ pub fn first_error_with_rest_as_hints(errors: Vec<Error>) -> Error {
     first
 }
 
-pub fn first_failed_step_error(failed: FailedSteps) -> Result<()> {
+pub fn fail_with_first_step_error(failed: FailedSteps) -> Result<()> {
     let first = failed.into_iter().next();
     first.map_or(Ok(()), |(_, error)| Err(error))
 }

@@ -49,7 +49,7 @@ pub struct DnsAttachment {
     is_container: bool,
     /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
-    /// The container's foreign subnets. `cached_foreign_subnets` uses the cache of the first
+    /// The container's foreign subnets. `cached_non_netpipe_docker_subnets` uses the cache of the first
     /// attachment.
     foreign_subnets: ForeignSubnetCache,
     /// Where to forward the container's queries for names that netpipe does not serve. `None` if
@@ -64,7 +64,7 @@ pub struct DnsAttachment {
 }
 
 /// How long the subnets of a container's non-netpipe networks are cached. Reading them with
-/// [`ContainerDnsAttachments::read_foreign_docker_subnets`] takes longer than answering a query.
+/// [`ContainerDnsAttachments::read_non_netpipe_docker_subnets`] takes longer than answering a query.
 const FOREIGN_SUBNET_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The cached subnets of a container's non-netpipe networks, and when they were read. Always
@@ -141,7 +141,7 @@ impl DnsAttachment {
     /// record does not name the container yet.
     ///
     /// `dns` is `None` if the container's DNS settings are unknown.
-    pub(super) fn from_joined_endpoint(
+    pub(super) fn from_starting_docker_endpoint(
         record: &AttachmentRecord,
         upstreams: ServersQueriedInsideNetns,
         dns: Option<&ContainerDnsSettings>,
@@ -171,7 +171,7 @@ impl DnsAttachment {
 
     /// Returns whether `name` is the hostname of a container that netpipe has connected itself.
     pub(super) fn has_hostname(&self, name: &str) -> bool {
-        matches!(&self.forward, Some(ForwardingTarget::ResolvConf(locator)) if locator.is_hostname(name))
+        matches!(&self.forward, Some(ForwardingTarget::ResolvConf(locator)) if locator.is_container_hostname(name))
     }
 
     /// Returns this attachment's upstream servers. If the record names none, looks the engine's
@@ -217,14 +217,14 @@ impl AttachmentsByNetns {
     }
 
     pub fn netns_cookies(&self) -> impl Iterator<Item = u64> {
-        self.by_cookie().keys().copied()
+        self.attachments_by_netns_cookie().keys().copied()
     }
 
     pub fn has_any_container(&self) -> bool {
-        self.by_cookie().values().flatten().any(|link| link.is_container)
+        self.attachments_by_netns_cookie().values().flatten().any(|link| link.is_container)
     }
 
-    fn by_cookie(&self) -> &BTreeMap<u64, Vec<Arc<DnsAttachment>>> {
+    fn attachments_by_netns_cookie(&self) -> &BTreeMap<u64, Vec<Arc<DnsAttachment>>> {
         let Self(multimap) = self;
         &multimap.0
     }
@@ -232,7 +232,7 @@ impl AttachmentsByNetns {
     /// Returns the attachments in the namespace with this cookie. An unknown cookie yields a
     /// container without attachments.
     pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
-        let links = self.by_cookie().get(&cookie).cloned().unwrap_or_default();
+        let links = self.attachments_by_netns_cookie().get(&cookie).cloned().unwrap_or_default();
         ContainerDnsAttachments { links, hides_engine: false }
     }
 }
@@ -250,7 +250,7 @@ pub struct ContainerDnsAttachments {
 impl ContainerDnsAttachments {
     /// Adds the attachments in `joined`, which are endpoints that Docker has just connected. Skips
     /// those that have a record by now.
-    pub(super) fn merge_attachments(&mut self, joined: Self) {
+    pub(super) fn add_unrecorded_docker_endpoints(&mut self, joined: Self) {
         for link in joined.links {
             let is_same = |other: &Arc<DnsAttachment>| {
                 other.bridge == link.bridge
@@ -307,8 +307,8 @@ impl ContainerDnsAttachments {
     ///
     /// Docker tells a driver nothing about other networks, so this looks for interfaces whose IPv4
     /// addresses netpipe does not know.
-    pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
-        self.read_foreign_subnets_in_netns(
+    pub(super) fn read_non_netpipe_docker_subnets(&self) -> Vec<IpNetwork> {
+        self.read_non_netpipe_subnets_in_netns(
             self.netns_upstreams().filter(ServersQueriedInsideNetns::uses_docker_dns),
         )
     }
@@ -316,7 +316,7 @@ impl ContainerDnsAttachments {
     /// Returns the IPv4 subnets of the container's non-netpipe networks, whichever engine runs the
     /// container. With `include_netpipe`, adds the subnets of its netpipe networks.
     pub(super) fn read_connected_subnets(&self, include_netpipe: bool) -> Vec<IpNetwork> {
-        let mut subnets = self.read_foreign_subnets_in_netns(self.netns_upstreams());
+        let mut subnets = self.read_non_netpipe_subnets_in_netns(self.netns_upstreams());
         if include_netpipe {
             subnets.extend(self.links.iter().flat_map(|link| &link.addresses));
         }
@@ -325,7 +325,7 @@ impl ContainerDnsAttachments {
 
     /// Returns the IPv4 subnets of the interfaces that have no address known to netpipe.
     /// `upstreams` only serves to enter the container's namespace; without it, the result is empty.
-    fn read_foreign_subnets_in_netns(
+    fn read_non_netpipe_subnets_in_netns(
         &self,
         upstreams: Option<ServersQueriedInsideNetns>,
     ) -> Vec<IpNetwork> {
@@ -356,7 +356,7 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns the container's foreign Docker subnets, from a cache that is at most a second old.
-    pub fn cached_foreign_subnets(&self) -> Vec<IpNetwork> {
+    pub fn cached_non_netpipe_docker_subnets(&self) -> Vec<IpNetwork> {
         let Some(link) = self.links.first() else {
             return Vec::new();
         };
@@ -364,7 +364,7 @@ impl ContainerDnsAttachments {
         let mut cache = lock_ignoring_poison(&link.foreign_subnets.0);
         cache.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
         let (_, subnets) =
-            cache.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
+            cache.get_or_insert_with(|| (Instant::now(), self.read_non_netpipe_docker_subnets()));
         subnets.clone()
     }
 
@@ -412,7 +412,7 @@ impl ContainerDnsAttachments {
     ///
     /// The file is written after the attachment's record. Until it is, the result of
     /// `docker_upstream_to_replace` is not final.
-    pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
+    pub fn find_netpipe_edited_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::ResolvConf(locator)) => Some(locator),
             _ => None,

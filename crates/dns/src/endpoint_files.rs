@@ -78,7 +78,7 @@ impl DockerEndpointFiles {
 
     /// Returns the path of an endpoint's network namespace, but only between
     /// [`Self::write_netns_path`] and [`Self::write_attachment`].
-    pub fn netns_path_if_unconnected(&self, endpoint: &str) -> Option<PathBuf> {
+    pub fn read_netns_path_if_no_attachment_yet(&self, endpoint: &str) -> Option<PathBuf> {
         let state = self.read(endpoint)?;
         state.link.is_none().then_some(state.path)
     }
@@ -103,7 +103,7 @@ impl DockerEndpointFiles {
         };
         if fs::remove_file(path).is_ok() {
             let request = DnsControlRequest::Endpoint(endpoint.into());
-            agent::connect_and_write_dns_request(&self.state_dir, &request);
+            agent::send_dns_control_request_no_wait(&self.state_dir, &request);
         }
     }
 }

@@ -92,8 +92,11 @@ impl JoinedDockerEndpoints {
             return None;
         };
         let upstreams = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
-        let attachment =
-            Arc::new(DnsAttachment::from_joined_endpoint(&record, upstreams, dns.as_ref()));
+        let attachment = Arc::new(DnsAttachment::from_starting_docker_endpoint(
+            &record,
+            upstreams,
+            dns.as_ref(),
+        ));
         state.add_endpoint(endpoint, JoinedEndpoint { cookie, attachment });
         Some(cookie)
     }
@@ -116,13 +119,15 @@ impl JoinedDockerEndpoints {
         remembered.unwrap_or(record.netns_cookie)
     }
 
-    pub fn merged_container_view(
+    pub fn merge_recorded_and_joined_attachments(
         &self,
         recorded: &AttachmentsByNetns,
         cookie: u64,
     ) -> ContainerDnsAttachments {
         let mut container = recorded.get_container(cookie);
-        container.merge_attachments(lock_ignoring_poison(&self.0).containers.get_container(cookie));
+        container.add_unrecorded_docker_endpoints(
+            lock_ignoring_poison(&self.0).containers.get_container(cookie),
+        );
         container
     }
 
@@ -144,7 +149,7 @@ impl JoinedDockerEndpoints {
 
     /// Makes the DNS server update its listener in a container, and returns whether it now listens
     /// there.
-    pub async fn request_container_listener(&self, cookie: u64) -> bool {
+    pub async fn request_dns_listener_in_container(&self, cookie: u64) -> bool {
         let (reply, receiver) = oneshot::channel();
         lock_ignoring_poison(&self.0).notify_container_changed(cookie, Some(reply));
         receiver.await.unwrap_or_default()

@@ -34,13 +34,15 @@ pub struct ClientLookupReport {
 /// Queries the DNS server for the last attachment record of each local address that is now free, as
 /// far as the server remembers them.
 pub fn query_last_owners_of_freed_ips(state_dir: &Path) -> Vec<AttachmentRecord> {
-    let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Ended).unwrap_or_default();
+    let answer =
+        agent::call_dns_control_socket(state_dir, &DnsControlRequest::Ended).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }
 
 /// Queries this host's DNS server for each attachment's lookups. Returns an empty list if no server
 /// is running.
 pub fn query_client_lookup_reports(state_dir: &Path) -> Vec<ClientLookupReport> {
-    let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Lookups).unwrap_or_default();
+    let answer =
+        agent::call_dns_control_socket(state_dir, &DnsControlRequest::Lookups).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }

@@ -39,25 +39,25 @@ struct NameOwnerState {
 }
 
 impl NameOwnerState {
-    fn evict_unused_entries(&mut self) {
+    fn evict_old_unused_name_owners(&mut self) {
         self.claimed.retain(|_, claimed_at| claimed_at.elapsed() < PROJECT_CLAIM_TTL);
         self.lines.evict_oldest_unused(|line| {
-            let owner = owner_in_line(line);
+            let owner = parse_owner_from_history_line(line);
             self.attached.0.contains_key(owner) || self.claimed.contains_key(owner)
         });
     }
 }
 
-fn line_prefix(tenant: &str, name: &str) -> String {
+fn format_tenant_and_name_prefix(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name} ")
 }
 
 /// Returns the `OWNER` of a line of the history, or an empty string if the line is malformed.
-fn owner_in_line(line: &str) -> &str {
+fn parse_owner_from_history_line(line: &str) -> &str {
     line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default()
 }
 
-fn names_to_record(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> {
+fn list_dns_names_for_owner_history(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> {
     let mut names = Vec::from_iter(record.dns_names());
     names.retain(|name| Some(name.as_str()) != record.short_container_id());
     if matches!(edit, MapEditKind::Add) {
@@ -71,7 +71,7 @@ fn names_to_record(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> 
 pub(super) fn project_or_container_name(record: &AttachmentRecord) -> String {
     match record.compose_project_and_service() {
         Some((project, _)) => project.to_owned(),
-        None => format!("{}/{}", record.owner.host, record.current_target()),
+        None => format!("{}/{}", record.owner.host, record.target_for_netns_lookup()),
     }
 }
 
@@ -91,7 +91,11 @@ impl NameOwnerHistory {
     ///
     /// A container's own name is only recorded when the attachment is removed, because there are
     /// many such names, and they are only needed after the container stops.
-    pub fn record_attachment_names(&self, edit: MapEditKind, record: &AttachmentRecord) {
+    pub fn record_owner_of_attachment_dns_names(
+        &self,
+        edit: MapEditKind,
+        record: &AttachmentRecord,
+    ) {
         let Some(network) = &record.network else {
             return;
         };
@@ -103,7 +107,7 @@ impl NameOwnerHistory {
         let owner = project_or_container_name(record);
 
         let mut state = lock_ignoring_poison(&self.0);
-        for name in names_to_record(edit, record) {
+        for name in list_dns_names_for_owner_history(edit, record) {
             state.lines.add(format!("{tenant}/{name} {network} {owner}\n"));
         }
 
@@ -111,7 +115,7 @@ impl NameOwnerHistory {
         // being added, as at the server's start, some owners that still have containers are not
         // known yet.
         if matches!(edit, MapEditKind::Remove) {
-            state.evict_unused_entries();
+            state.evict_old_unused_name_owners();
         }
         state.attached.add_or_remove(edit, &owner, record.owner.clone());
     }
@@ -141,7 +145,7 @@ impl NameOwnerHistory {
         let state = lock_ignoring_poison(&self.0);
         let mut owners = Vec::new();
         for tenant in [tenant.map_or("", TenantName::as_str), ANY_TENANT_OR_NETWORK] {
-            let prefix = line_prefix(tenant, name);
+            let prefix = format_tenant_and_name_prefix(tenant, name);
             let sorted_lines = &state.lines.lines;
             for line in sorted_lines.keys_from(prefix.clone()) {
                 let Some(rest) = line.strip_prefix(&prefix) else {

@@ -110,7 +110,7 @@ impl NameTable {
         // If the attachment is a veth pair between two containers or namespaces, register the
         // peer's name too. The record's aliases and service belong only to the first end, so clear
         // them for the peer.
-        if let Some(mut peer) = record.peer_view() {
+        if let Some(mut peer) = record.attachment_seen_from_veth_peer() {
             peer.aliases.clear();
             peer.service = None;
             peer.dns = None;
@@ -137,7 +137,7 @@ impl NameTable {
         // `original_name` is the target's own name as it is spelt. `names` has all the names that
         // it answers to, including aliases.
         let mut original_name = attachment.target_dns_name();
-        let mut names = attachment.answered_dns_names();
+        let mut names = attachment.dns_names_except_withheld();
         // `netpipe attach host` has connected this host itself. Its own containers find it under
         // the names that Docker and Podman use for the host.
         if attachment.is_host_target() && attachment.owner.host == host {
@@ -204,7 +204,7 @@ impl NameTable {
 
     /// Returns all records that can appear in answers: those of services, and those of containers
     /// whose name no service shadows.
-    pub fn all_records(&self) -> impl Iterator<Item = &NameRecord> {
+    pub fn list_answerable_name_records(&self) -> impl Iterator<Item = &NameRecord> {
         let services = self.services.names().filter_map(|name| self.find_service_records(name));
         let containers = self
             .by_name
@@ -278,7 +278,7 @@ impl NameTable {
 
     /// Returns whether an engine would answer the lower-case `name`, which may have a network
     /// suffix, with a container that must not have it.
-    pub(super) fn is_withheld(&self, name: &str) -> bool {
+    pub(super) fn is_engine_name_owned_by_other_host(&self, name: &str) -> bool {
         let before_network = name.rsplit_once('.').and_then(|(bare_name, network)| {
             let is_network = self.networks_by_engine_name.0.contains_key(network);
             is_network.then_some(bare_name)
@@ -338,7 +338,7 @@ impl NameTable {
         Some(if !in_network.is_empty() {
             in_network
         } else if self.tenant.is_some() {
-            self.addresses_behind_router(records, client_subnet)
+            self.find_records_reachable_via_router(records, client_subnet)
         } else {
             every_record()
         })
@@ -353,7 +353,7 @@ impl NameTable {
 
     /// Returns the addresses at which the containers of `records` can answer a client in another of
     /// the tenant's networks, which reaches them through the router.
-    fn addresses_behind_router(
+    fn find_records_reachable_via_router(
         &self,
         records: &[Arc<NameRecord>],
         client_subnet: IpNetwork,
@@ -363,7 +363,9 @@ impl NameTable {
         let client_network = self.network_containing(client_subnet.ip());
         containers
             .into_iter()
-            .flat_map(|container| self.reachable_container_addresses(container, client_network))
+            .flat_map(|container| {
+                self.find_container_records_client_reaches(container, client_network)
+            })
             .collect()
     }
 
@@ -371,7 +373,7 @@ impl NameTable {
     ///
     /// Those are its addresses in that network, or else those of the interface with its default
     /// route. The router drops a reply that leaves through another interface.
-    fn reachable_container_addresses(
+    fn find_container_records_client_reaches(
         &self,
         container: ContainerHash,
         client_network: Option<&NetworkSpec>,

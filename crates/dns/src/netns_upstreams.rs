@@ -176,7 +176,7 @@ impl EngineDnsServerLocator {
 
     /// Returns whether `name` is in the container's /etc/hostname, which both engines keep beside its
     /// resolv.conf. The container can write to that file.
-    pub(super) fn is_hostname(&self, name: &str) -> bool {
+    pub(super) fn is_container_hostname(&self, name: &str) -> bool {
         const MAX_FILE_BYTES: u64 = 256;
 
         let file = self.find_path().map(|path| path.with_file_name("hostname"));

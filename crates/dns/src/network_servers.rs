@@ -33,7 +33,10 @@ impl NetworkUpstreams {
         Self { servers, near }
     }
 
-    pub fn find_near_netns(&self, server: IpAddr) -> Option<&ServersQueriedInsideNetns> {
+    pub fn find_netns_to_query_server_from(
+        &self,
+        server: IpAddr,
+    ) -> Option<&ServersQueriedInsideNetns> {
         self.near.as_ref().filter(|near| near.servers.contains(&server))
     }
 }

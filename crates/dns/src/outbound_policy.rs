@@ -51,7 +51,7 @@ impl OutboundDnsPolicy {
             Some(link) => policy.add_attachment(directory, link),
             None => {
                 if let Some((tenant, names)) = tenant.zip(names) {
-                    policy.add_unrecorded_client(tenant, names, client);
+                    policy.add_policy_for_client_without_record(tenant, names, client);
                 }
             }
         }
@@ -59,7 +59,12 @@ impl OutboundDnsPolicy {
     }
 
     /// Adds a client without a record, such as a machine behind a trunk, or a borrowed address.
-    fn add_unrecorded_client(&mut self, tenant: &TenantName, names: &NameTable, client: IpAddr) {
+    fn add_policy_for_client_without_record(
+        &mut self,
+        tenant: &TenantName,
+        names: &NameTable,
+        client: IpAddr,
+    ) {
         self.exit_tenant = tenant_has_exit(names).then(|| tenant.clone());
 
         // A link-local source passes port security and the router's source check, but shows neither
@@ -80,7 +85,7 @@ impl OutboundDnsPolicy {
         }));
     }
 
-    pub fn for_removed_attachment(
+    pub fn policy_for_removed_attachment(
         directory: &NameTablesByTenant,
         record: &AttachmentRecord,
     ) -> Self {
@@ -136,7 +141,7 @@ impl OutboundDnsPolicy {
 
     /// Returns whether any outbound list is in `watch` mode, and so lets names resolve that it
     /// would otherwise refuse.
-    pub fn has_watch_mode_list(&self) -> bool {
+    pub fn has_log_only_outbound_list(&self) -> bool {
         self.attachments.iter().any(|attachment| attachment.list.watch)
     }
 

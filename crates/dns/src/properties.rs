@@ -34,7 +34,11 @@ fn sample_name_table() -> NameTable {
     names
 }
 
-fn answer_for_sample_client(names: &NameTable, query: &[u8], by_tcp: bool) -> DnsQueryDecision {
+fn answer_query_as_sample_client(
+    names: &NameTable,
+    query: &[u8],
+    by_tcp: bool,
+) -> DnsQueryDecision {
     let client = DnsQueryOrigin {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
@@ -84,7 +88,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
         let query = generate_query(&name, kind, generator);
 
         let DnsQueryDecision::Answer(bytes) =
-            answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
+            answer_query_as_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
         else {
             panic!("{name} is known");
         };
@@ -129,7 +133,7 @@ fn damaged_query_is_answered_or_forwarded() {
         &netpipe_fuzz::generate_samples(24, &generate_query_bytes),
         &|query| {
             let is_query = query.len() >= HEADER_BYTES && !has_response_flag(query);
-            let bytes = match answer_for_sample_client(&names, query, false) {
+            let bytes = match answer_query_as_sample_client(&names, query, false) {
                 DnsQueryDecision::Nothing => return assert!(!is_query),
                 DnsQueryDecision::Forward => crate::build_servfail_response(query).unwrap(),
                 DnsQueryDecision::Answer(bytes)
@@ -137,7 +141,10 @@ fn damaged_query_is_answered_or_forwarded() {
                 | DnsQueryDecision::UnlessDocker(bytes, _) => bytes,
             };
             assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
-            assert_eq!(answer_for_sample_client(&names, &bytes, false), DnsQueryDecision::Nothing);
+            assert_eq!(
+                answer_query_as_sample_client(&names, &bytes, false),
+                DnsQueryDecision::Nothing
+            );
             // A response repeats the question, so check it only for queries that simple-dns can
             // parse.
             if let Ok(query) = Packet::parse(query) {
@@ -180,7 +187,7 @@ fn forwarded_response_is_whole_or_marked_truncated() {
 
         let message = DnsMessage::parse(&sent).unwrap();
         let (_, accepted) = message.validate_response(&received).unwrap();
-        let adapted = message.adapt_response_to_query(&accepted, by_tcp).unwrap();
+        let adapted = message.fit_response_id_and_size_to_query(&accepted, by_tcp).unwrap();
 
         assert!(adapted.len() <= max_response_size(&query, by_tcp));
         assert!(adapted == received || received.len() > max_response_size(&query, by_tcp));
@@ -206,10 +213,13 @@ fn only_a_response_matching_the_query_is_relayed() {
             return;
         };
         assert!(received[..2] == sent[..2] && has_response_flag(received));
-        let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
+        let adapted = message.fit_response_id_and_size_to_query(&accepted, false).unwrap();
         assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES);
         assert!(adapted[HEADER_BYTES..].starts_with(&sent[HEADER_BYTES..]));
-        assert_eq!(message.adapt_response_to_query(&adapted, false).as_ref(), Some(&adapted));
+        assert_eq!(
+            message.fit_response_id_and_size_to_query(&adapted, false).as_ref(),
+            Some(&adapted)
+        );
     });
 }
 

@@ -96,11 +96,12 @@ impl DnsQueryHistory {
             name: name.to_owned(),
             is_refused_bare_name: is_refused && !name.contains('.'),
         };
-        let is_needless_expansion = self.match_with_recent_queries(&query, host_search_domains);
+        let is_needless_expansion =
+            self.dedup_search_domain_expansions(&query, host_search_domains);
         // A name without a dot, such as `nas`, is not counted, because a list needs the full name,
         // such as `nas.corp.lan`.
         if is_refused && !is_needless_expansion && !query.is_refused_bare_name {
-            self.count_refusal(name);
+            self.increment_refused_name_count(name);
         }
 
         self.recent.truncate(MAX_RECENT_QUERIES - 1);
@@ -114,7 +115,7 @@ impl DnsQueryHistory {
     /// `nas`, the expansion is kept and noted in `searched`.
     ///
     /// Returns whether `query` is itself an expansion that must not be recorded.
-    fn match_with_recent_queries(
+    fn dedup_search_domain_expansions(
         &mut self,
         query: &RecentQuery,
         host_search_domains: &dyn Fn() -> Vec<String>,
@@ -146,7 +147,7 @@ impl DnsQueryHistory {
         is_needless_expansion
     }
 
-    fn count_refusal(&mut self, name: &str) {
+    fn increment_refused_name_count(&mut self, name: &str) {
         if let Some(name) = parse_as_access_list_domain(name) {
             let count = self.refused.remove(&name).unwrap_or_default();
             self.refused.insert(name, count + 1, MAX_REFUSED_NAMES);

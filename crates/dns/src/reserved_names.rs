@@ -25,14 +25,17 @@ fn is_search_domain(domain: &str, search_domains: &dyn Fn() -> Vec<String>) -> b
     search_domains().iter().any(|search_domain| search_domain == domain)
 }
 
-fn is_in_local_domain(name: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
+fn is_in_private_tld_or_search_domain(
+    name: &str,
+    search_domains: &dyn Fn() -> Vec<String>,
+) -> bool {
     let domain = name.split_once('.').map_or("", |(_, domain)| domain);
     is_word_in_tld_list(PRIVATE_TLDS, domain) || is_search_domain(domain, search_domains)
 }
 
 /// Returns whether `name` is a single label other than a well-known TLD, or is `LABEL.NETWORK` for
 /// one of the tenant's networks.
-fn may_be_service_name(names: &NameTable, name: &str) -> bool {
+fn is_single_label_or_in_tenant_network(names: &NameTable, name: &str) -> bool {
     let Some((_, network)) = name.split_once('.') else {
         return !is_word_in_tld_list(PUBLIC_TLDS, name) && !is_word_in_tld_list(PRIVATE_TLDS, name);
     };
@@ -65,7 +68,7 @@ impl NeverForwardedNames {
         let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.trim_prefix("tasks.");
         for names in view.name_tables() {
-            if self.has_answered(names, name) || view.is_dotted_container_name(name) {
+            if self.was_name_answered_before(names, name) || view.is_dotted_container_name(name) {
                 continue;
             }
 
@@ -83,14 +86,14 @@ impl NeverForwardedNames {
         }
     }
 
-    fn has_answered(&self, names: &NameTable, name: &str) -> bool {
+    fn was_name_answered_before(&self, names: &NameTable, name: &str) -> bool {
         let line = format_tenant_and_name_line(names, name);
         self.answered.lines.get(&line).is_some()
     }
 
     /// Returns whether `name` must not be forwarded for this client. That includes a reserved name
     /// with one of the `search_domains` appended, which the client tries after an empty answer.
-    pub fn is_reserved_for_client(
+    pub fn must_not_forward_name_for_client(
         &self,
         view: &NamesVisibleToClient<'_>,
         name: &str,
@@ -99,7 +102,9 @@ impl NeverForwardedNames {
         // A name in netpipe's own domain with something appended is the result of a search list,
         // and must not leave the host.
         let extends_internal_name = name.contains(&format!(".{INTERNAL_DOMAIN}."));
-        if extends_internal_name || self.is_reserved_in_view(view, name, &search_domains) {
+        if extends_internal_name
+            || self.is_name_reserved_in_client_networks(view, name, &search_domains)
+        {
             return true;
         }
 
@@ -108,7 +113,7 @@ impl NeverForwardedNames {
         for (index, _) in name.match_indices('.').skip(1).take(2) {
             let base = &name[..index];
             let domain = &name[index + 1..];
-            if self.is_reserved_in_view(view, base, &search_domains)
+            if self.is_name_reserved_in_client_networks(view, base, &search_domains)
                 && is_search_domain(domain, &search_domains)
             {
                 return true;
@@ -117,7 +122,7 @@ impl NeverForwardedNames {
         false
     }
 
-    fn is_reserved_in_view(
+    fn is_name_reserved_in_client_networks(
         &self,
         view: &NamesVisibleToClient<'_>,
         name: &str,
@@ -125,26 +130,28 @@ impl NeverForwardedNames {
     ) -> bool {
         // Outside tenants, forward names in a local domain: the LAN's server may know `nas.lan`,
         // even if a container `nas` was once in the network `lan`.
-        view.name_tables_excluding_lans().any(|names| {
-            self.is_reserved_in_table(names, name)
-                && (names.tenant().is_some() || !is_in_local_domain(name, search_domains))
+        view.name_tables_except_external_lans().any(|names| {
+            self.was_answered_or_is_tasks_name(names, name)
+                && (names.tenant().is_some()
+                    || !is_in_private_tld_or_search_domain(name, search_domains))
         })
     }
 
     /// Returns whether `name` has been answered before, or is in a tenant and looks like
     /// `tasks.SERVICE`, the name of a service's backends.
-    fn is_reserved_in_table(&self, names: &NameTable, name: &str) -> bool {
+    fn was_answered_or_is_tasks_name(&self, names: &NameTable, name: &str) -> bool {
         if names.tenant().is_some()
             && let Some(service) = name.strip_prefix("tasks.")
         {
-            return self.has_answered(names, service) || may_be_service_name(names, service);
+            return self.was_name_answered_before(names, service)
+                || is_single_label_or_in_tenant_network(names, service);
         }
-        self.has_answered(names, name) || names.is_withheld(name)
+        self.was_name_answered_before(names, name) || names.is_engine_name_owned_by_other_host(name)
     }
 
     /// Returns whether `name` may be reserved in any tenant. The server uses this check when it
     /// cannot read the records, and so does not know the client's tenant.
-    pub fn may_be_reserved(&self, name: &str) -> bool {
+    pub fn may_be_reserved_in_any_tenant(&self, name: &str) -> bool {
         let suffix = format!("/{name}\n");
         name.starts_with("tasks.")
             || self.answered.lines.iter().any(|(line, ())| line.ends_with(&suffix))

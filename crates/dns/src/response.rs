@@ -90,7 +90,7 @@ pub fn answer_from_local_names(
 
 fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> DnsQueryDecision {
     let code = if is_standard_query(flags) { rcode::FORMERR } else { rcode::NOTIMP };
-    answer_if_built(message::build_header_only_response(query_bytes, code))
+    response_to_answer_or_drop_decision(message::build_header_only_response(query_bytes, code))
 }
 
 /// Returns the response code with which to reject a query, or `None` if the query is acceptable.
@@ -124,11 +124,16 @@ fn answer_name_in_netpipe_domain(
     };
     // If an answer from Docker would win over this one, deny the name in netpipe's domain. The
     // client then tries the bare name, for which Docker's server is asked first.
-    if found.yields_to_docker(view) {
+    if found.may_docker_answer_take_precedence(view) {
         return answer_no_such_name(query);
     }
 
-    answer_if_built(build_authoritative_response(query, &found.records, client, found.ttl))
+    response_to_answer_or_drop_decision(build_authoritative_response(
+        query,
+        &found.records,
+        client,
+        found.ttl,
+    ))
 }
 
 fn answer_or_forward_name(
@@ -153,7 +158,7 @@ fn answer_or_forward_name(
     match find_local_records(view, name, client) {
         Some(found) => answer_known_name(view, query, found, client),
         None if may_forward => DnsQueryDecision::Forward,
-        None => reject_unknown_name(view, query),
+        None => answer_unknown_name_without_forwarding(view, query),
     }
 }
 
@@ -163,7 +168,7 @@ fn answer_known_name(
     found: FoundRecords,
     client: DnsQueryOrigin,
 ) -> DnsQueryDecision {
-    let yields_to_docker = found.yields_to_docker(view);
+    let yields_to_docker = found.may_docker_answer_take_precedence(view);
     let Some(answer) = build_authoritative_response(query, &found.records, client, found.ttl)
     else {
         return DnsQueryDecision::Nothing;
@@ -180,7 +185,7 @@ fn answer_known_name(
 
 /// Answers a query for an unknown name from a client that has only internal networks, and whose
 /// query must therefore not be forwarded.
-fn reject_unknown_name(
+fn answer_unknown_name_without_forwarding(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
 ) -> DnsQueryDecision {
@@ -196,7 +201,7 @@ fn answer_no_such_name(query: &DnsMessage<'_>) -> DnsQueryDecision {
     DnsQueryDecision::Answer(build_negative_response(query, rcode::NXDOMAIN, DEFAULT_TTL_SECS))
 }
 
-fn answer_if_built(response: Option<Vec<u8>>) -> DnsQueryDecision {
+fn response_to_answer_or_drop_decision(response: Option<Vec<u8>>) -> DnsQueryDecision {
     match response {
         Some(response) => DnsQueryDecision::Answer(response),
         None => DnsQueryDecision::Nothing,
@@ -207,7 +212,7 @@ struct FoundRecords {
     records: Vec<TypedRdata>,
     /// Whether the name belongs to containers in other networks than the client's.
     engine_may_shadow: bool,
-    /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
+    /// The subnets from [`NamesVisibleToClient::docker_subnets_that_may_shadow_match`], in which an answer from
     /// Docker takes precedence.
     competing_subnets: Vec<IpNetwork>,
     /// The TTL in seconds.
@@ -224,7 +229,7 @@ impl FoundRecords {
         }
     }
 
-    fn yields_to_docker(&self, view: &NamesVisibleToClient<'_>) -> bool {
+    fn may_docker_answer_take_precedence(&self, view: &NamesVisibleToClient<'_>) -> bool {
         self.engine_may_shadow && view.has_engine_or_custom_dns()
     }
 }
@@ -250,7 +255,7 @@ fn find_local_records(
     }
 
     find_shuffled_address_records(view, name).or_else(|| {
-        let addresses = view.find_own_hostname(name)?.iter();
+        let addresses = view.find_client_ips_for_own_hostname(name)?.iter();
         let records = addresses.map(|address| address_to_rdata(address.ip()));
         Some(FoundRecords::uncontested(records.collect()))
     })
@@ -274,7 +279,7 @@ fn find_shuffled_address_records(
     Some(FoundRecords {
         records: addresses.map(address_to_rdata).collect(),
         engine_may_shadow: matches.engine_may_shadow,
-        competing_subnets: view.competing_docker_subnets(&matches),
+        competing_subnets: view.docker_subnets_that_may_shadow_match(&matches),
         ttl,
     })
 }
@@ -313,13 +318,13 @@ pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> V
     let code = if may_exist { rcode::NOERROR } else { rcode::NXDOMAIN };
     let mut response = build_negative_response(query, code, DEFAULT_TTL_SECS);
     if query.has_edns() {
-        append_prohibited_option(&mut response);
+        append_prohibited_extended_error(&mut response);
     }
     response
 }
 
 /// Adds the extended error "Prohibited" to a response that ends in an OPT record without options.
-fn append_prohibited_option(response: &mut Vec<u8>) {
+fn append_prohibited_extended_error(response: &mut Vec<u8>) {
     /// The option's data is one 16-bit error code.
     const DATA_BYTES: u16 = 2;
     /// The whole option also has a 16-bit option code and a 16-bit length.
@@ -375,7 +380,7 @@ fn build_authoritative_response(
     }
 
     let response = query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, &answers, &authority);
-    query.adapt_response_to_query(&response, client.by_tcp)
+    query.fit_response_id_and_size_to_query(&response, client.by_tcp)
 }
 
 #[cfg(test)]

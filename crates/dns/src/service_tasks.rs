@@ -27,7 +27,7 @@ impl ExcludedBackendHosts {
     pub(super) fn new(ctx: &Context) -> Self {
         Self {
             drained: BTreeSet::new(),
-            standalone_host: ctx.fabric_overlay().is_none().then(|| ctx.host.clone()),
+            standalone_host: ctx.local_fabric_overlay_config().is_none().then(|| ctx.host.clone()),
             state_dir: ctx.state_dir.clone(),
         }
     }
@@ -56,11 +56,11 @@ impl ExcludedBackendHosts {
     }
 
     fn excludes(&self, host: &str) -> bool {
-        self.drained.contains(host) || self.is_unconnected(host)
+        self.drained.contains(host) || self.is_remote_host_without_fabric(host)
     }
 
     /// Returns whether `host` is another host while this one is in no fabric.
-    pub(super) fn is_unconnected(&self, host: &str) -> bool {
+    pub(super) fn is_remote_host_without_fabric(&self, host: &str) -> bool {
         self.standalone_host.as_deref().is_some_and(|own_host| own_host != host)
     }
 }

@@ -101,7 +101,7 @@ impl<'v> NamesVisibleToClient<'v> {
             .filter_map(|attachment| NetworkScope::for_attachment(tables, attachment))
             .collect();
 
-        scopes.sort_by_key(NetworkScope::search_order);
+        scopes.sort_by_key(NetworkScope::network_lookup_sort_key);
 
         Self {
             scopes,
@@ -128,7 +128,7 @@ impl<'v> NamesVisibleToClient<'v> {
     /// While the client's `db` is stopped, `db` then does not resolve to another project's
     /// container.
     #[must_use]
-    pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
+    pub fn with_name_owner_history(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);
         self
     }
@@ -182,7 +182,8 @@ impl<'v> NamesVisibleToClient<'v> {
         if scope.names.tenant().is_none() {
             return true;
         }
-        self.container.is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
+        self.container
+            .is_some_and(|container| !container.read_non_netpipe_docker_subnets().is_empty())
     }
 
     /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
@@ -195,16 +196,19 @@ impl<'v> NamesVisibleToClient<'v> {
         candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
     ) -> Option<MatchingNameRecords<'v>> {
         let now = Instant::now();
-        let mut best =
-            first_preferred_or_first(candidates, |matches| !matches.may_be_unreachable())?;
+        let mut best = first_preferred_or_first(candidates, |matches| {
+            !matches.are_records_in_unrouted_other_network()
+        })?;
         let Some(liveness) = self.liveness else {
             return Some(best);
         };
 
-        let is_unconnected =
-            |host| self.excluded_hosts.is_some_and(|hosts| hosts.is_unconnected(host));
+        let is_unconnected = |host| {
+            self.excluded_hosts.is_some_and(|hosts| hosts.is_remote_host_without_fabric(host))
+        };
         let is_live = |record: &&'v NameRecord| {
-            let is_out_of_reach = record.is_behind_router && is_unconnected(&record.host);
+            let is_out_of_reach =
+                record.is_behind_router && is_remote_host_without_fabric(&record.host);
             !is_out_of_reach && !liveness.is_dead(&record.host, now)
         };
         if best.records.iter().any(is_live) {
@@ -247,7 +251,7 @@ impl<'v> NamesVisibleToClient<'v> {
     /// that name in /etc/hosts only on its own networks, and many programs look it up at their start.
     ///
     /// No other client gets the name, so it can neither hide another's nor satisfy an access list.
-    pub(super) fn find_own_hostname(&self, name: &str) -> Option<&'v [IpNetwork]> {
+    pub(super) fn find_client_ips_for_own_hostname(&self, name: &str) -> Option<&'v [IpNetwork]> {
         let name = name.trim_end_matches('.');
         if name.is_empty() || name.contains('.') {
             return None;
@@ -272,7 +276,10 @@ impl<'v> NamesVisibleToClient<'v> {
 
     /// Returns the `--dns` servers of the first of the client's networks that has any. A client that
     /// is itself such a server gets none, so that it can ask netpipe in turn.
-    pub(super) fn find_network_servers(&self, client: IpAddr) -> Option<ListedNetworkServers> {
+    pub(super) fn find_client_network_dns_servers(
+        &self,
+        client: IpAddr,
+    ) -> Option<ListedNetworkServers> {
         let mut scopes = self.scopes.iter().filter(|scope| !scope.is_internal);
         scopes.find_map(|scope| {
             let servers = match scope.names.network_containing(scope.address_in_network.ip()) {
@@ -298,7 +305,7 @@ impl<'v> NamesVisibleToClient<'v> {
 
     /// Returns the name tables of the client's networks, except LANs with an external router or
     /// DHCP server, which have their own DNS server.
-    pub(super) fn name_tables_excluding_lans(&self) -> impl Iterator<Item = &'v NameTable> {
+    pub(super) fn name_tables_except_external_lans(&self) -> impl Iterator<Item = &'v NameTable> {
         self.scopes
             .iter()
             .filter(|scope| {
@@ -334,12 +341,14 @@ impl<'v> NamesVisibleToClient<'v> {
 
     /// Returns the subnets of the client's Docker networks that are not netpipe's, where a
     /// container with the same name may take precedence over `matches`.
-    pub(super) fn competing_docker_subnets(
+    pub(super) fn docker_subnets_that_may_shadow_match(
         &self,
         matches: &MatchingNameRecords<'_>,
     ) -> Vec<IpNetwork> {
         match self.container {
-            Some(container) if matches.is_in_docker_network => container.cached_foreign_subnets(),
+            Some(container) if matches.is_in_docker_network => {
+                container.cached_non_netpipe_docker_subnets()
+            }
             _ => Vec::new(),
         }
     }
@@ -359,7 +368,7 @@ impl<'v> NamesVisibleToClient<'v> {
 
 impl MatchingNameRecords<'_> {
     /// Returns whether the records are containers in other networks, and no tenant routes there.
-    fn may_be_unreachable(&self) -> bool {
+    fn are_records_in_unrouted_other_network(&self) -> bool {
         self.engine_may_shadow && self.records.iter().all(|record| record.tenant.is_none())
     }
 }
@@ -397,7 +406,7 @@ impl<'v> NetworkScope<'v> {
         })
     }
 
-    fn search_order(&self) -> SearchOrder<'v> {
+    fn network_lookup_sort_key(&self) -> SearchOrder<'v> {
         SearchOrder {
             priority: Reverse(self.attachment.map(|attachment| attachment.priority)),
             is_internal: self.is_internal,

@@ -55,7 +55,7 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
 }
 
 /// Replaces the table `name` inside a container, or deletes it if `table` is `None`.
-pub fn replace_or_delete_container_table(
+pub fn replace_or_delete_container_nft_table(
     netns: &Netns,
     name: &'static str,
     table: Option<NftTable>,

@@ -33,13 +33,17 @@ impl Executor<'_> {
         port: &IfName,
         ovs_db: Option<&OvsdbRemote>,
     ) -> Result<bool> {
-        self.wait_for_forwarding_until(port, ovs_db, Instant::now() + STP_FORWARDING_TIMEOUT)?;
+        self.wait_for_bridge_port_forwarding(
+            port,
+            ovs_db,
+            Instant::now() + STP_FORWARDING_TIMEOUT,
+        )?;
         Ok(false)
     }
 
     /// Waits for events until a bridge port is forwarding, and returns whether that happened
     /// before `deadline`. Returns true at once for a link that is missing or not a bridge port.
-    pub(super) fn wait_for_forwarding_until(
+    pub(super) fn wait_for_bridge_port_forwarding(
         &mut self,
         port: &IfName,
         ovs_db: Option<&OvsdbRemote>,
@@ -77,7 +81,7 @@ impl Executor<'_> {
     pub fn wait_for_link_running(&mut self, side: NetnsSide, name: &IfName) -> Result<()> {
         let error_message = || cannot_wait_message(name);
         let deadline = Instant::now() + LINK_RUNNING_TIMEOUT;
-        if self.is_link_wait_over(side, name, deadline)? {
+        if self.can_stop_waiting_for_link(side, name, deadline)? {
             return Ok(());
         }
 
@@ -87,14 +91,14 @@ impl Executor<'_> {
             _ => LinkMonitor::subscribe(),
         };
         let events = subscription.or_fail_with(error_message)?;
-        while !self.is_link_wait_over(side, name, deadline)? {
+        while !self.can_stop_waiting_for_link(side, name, deadline)? {
             events.wait_for_change(self.interrupt, Some(deadline)).or_fail_with(error_message)?;
         }
         Ok(())
     }
 
     /// Returns whether the link is ready, has no carrier or is missing, or `deadline` has passed.
-    fn is_link_wait_over(
+    fn can_stop_waiting_for_link(
         &mut self,
         side: NetnsSide,
         name: &IfName,

@@ -11,7 +11,7 @@
 //! - The request ends without an address, if it is optional.
 //! - Otherwise the step fails.
 //!
-//! `take_unanswered_requests` reports the first two cases.
+//! `take_unanswered_request_outcomes` reports the first two cases.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -78,7 +78,7 @@ struct Fallback {
 
 impl Fallback {
     /// Returns the request's previous lease, if that may be reused and lasts long enough.
-    fn for_request(request: &DynamicAddressRequest) -> Option<Self> {
+    fn reusable_previous_lease_for_request(request: &DynamicAddressRequest) -> Option<Self> {
         let lease = request.previous_lease.as_ref()?;
         let has_time_left =
             u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs();
@@ -122,12 +122,12 @@ impl Executor<'_> {
     }
 
     /// Takes the results of the requests that got no reply but were allowed to continue.
-    pub fn take_unanswered_requests(&mut self) -> Vec<UnansweredDhcpOutcome> {
+    pub fn take_unanswered_request_outcomes(&mut self) -> Vec<UnansweredDhcpOutcome> {
         std::mem::take(&mut self.unanswered)
     }
 
     /// Adds a lease that was obtained outside this executor, such as by the DHCP renewer.
-    pub fn add_acquired_lease(&mut self, response: DynamicAddressResponse) {
+    pub fn remember_externally_acquired_lease(&mut self, response: DynamicAddressResponse) {
         self.acquired_leases.push(response);
     }
 
@@ -143,10 +143,10 @@ impl Executor<'_> {
     /// answered, in which case a rollback must release the lease.
     fn request_lease(&mut self, request: &DynamicAddressRequest) -> Result<bool> {
         // Save the deadline, because a second request after a declined lease has to meet it too.
-        let deadline = self.wait_for_port_and_get_deadline(request)?;
+        let deadline = self.await_bridge_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
 
-        let fallback = Fallback::for_request(request);
+        let fallback = Fallback::reusable_previous_lease_for_request(request);
         let reply = match self.send_request(request, deadline, fallback.is_some()) {
             Ok(reply) => reply,
             Err(error)
@@ -191,7 +191,7 @@ impl Executor<'_> {
 
     /// Waits until the bridge port forwards, so that requests reach the server. Returns the
     /// deadline for a reply.
-    fn wait_for_port_and_get_deadline(
+    fn await_bridge_port_and_get_deadline(
         &mut self,
         request: &DynamicAddressRequest,
     ) -> Result<Instant> {
@@ -204,21 +204,26 @@ impl Executor<'_> {
         // A timeout that the user chose includes the wait for the bridge port to forward. The
         // default timeout starts after that wait.
         if request.is_user_timeout {
-            self.require_port_forwarding(port, request.ovs_db.as_ref(), start, timeout)?;
+            self.await_stp_forwarding_or_fail(port, request.ovs_db.as_ref(), start, timeout)?;
             return Ok(start + timeout);
         }
-        self.require_port_forwarding(port, request.ovs_db.as_ref(), start, STP_FORWARDING_TIMEOUT)?;
+        self.await_stp_forwarding_or_fail(
+            port,
+            request.ovs_db.as_ref(),
+            start,
+            STP_FORWARDING_TIMEOUT,
+        )?;
         Ok(Instant::now() + timeout)
     }
 
-    fn require_port_forwarding(
+    fn await_stp_forwarding_or_fail(
         &mut self,
         port: &IfName,
         ovs_db: Option<&OvsdbRemote>,
         start: Instant,
         timeout: Duration,
     ) -> Result<()> {
-        if self.wait_for_forwarding_until(port, ovs_db, start + timeout)? {
+        if self.wait_for_bridge_port_forwarding(port, ovs_db, start + timeout)? {
             return Ok(());
         }
 
@@ -320,7 +325,7 @@ impl Executor<'_> {
         let interrupt = self.interrupt;
         let answers = self.run_in_client_netns(client, |client_config| {
             arp_probe::probe_addresses_in_use(
-                client_config.probe_source_interface(),
+                client_config.to_arp_probe_interface(),
                 &[ip],
                 interrupt,
             )
@@ -595,7 +600,7 @@ impl LeaseToRelease {
 /// Returns the seconds from now until the lease must be renewed, must be rebound, and expires.
 fn compute_remaining_timers(lease: &AddressLease) -> (u32, u32, u32) {
     let now = unix_now_secs();
-    let remaining = |length| lease.remaining_secs_of(length, now);
+    let remaining = |length| lease.remaining_secs_of_lifetime(length, now);
     (remaining(lease.renew), remaining(lease.rebind), remaining(lease.seconds))
 }
 

@@ -100,11 +100,11 @@ impl<'a> Executor<'a> {
             if has_changed && let Some(undo) = undo {
                 self.undo.push(undo);
             }
-            link_local::sync_link_after_step(self.host, step)?;
+            link_local::sync_link_local_address_after_step(self.host, step)?;
             fault_injection::inject_if_due("a step")?;
         }
 
-        self.finish_steps(steps);
+        self.clear_vlan_cache_and_sync_notrack(steps);
         self.interrupt.fail_if_interrupted()
     }
 
@@ -114,21 +114,21 @@ impl<'a> Executor<'a> {
         let mut failed = FailedSteps::new();
         for step in steps {
             if let Err(error) = self
-                .apply_step_and_sync_link(step)
+                .apply_step_and_sync_link_local(step)
                 .and_then(|_| fault_injection::inject_if_due("a step"))
             {
                 failed.push((step.clone(), error));
             }
         }
-        self.finish_steps(steps);
+        self.clear_vlan_cache_and_sync_notrack(steps);
         failed
     }
 
     /// Runs one step that cannot be undone, such as a conditional deletion. Returns whether it
     /// changed anything.
     pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
-        let changed = self.apply_step_and_sync_link(step)?;
-        self.finish_steps(std::slice::from_ref(step));
+        let changed = self.apply_step_and_sync_link_local(step)?;
+        self.clear_vlan_cache_and_sync_notrack(std::slice::from_ref(step));
         fault_injection::inject_if_due("a step").map(|()| changed)
     }
 
@@ -142,21 +142,21 @@ impl<'a> Executor<'a> {
                 command = step.to_shell_command(&NsenterPrefix::for_path("@target")),
                 "undo"
             );
-            if let Err(error) = self.apply_step_and_sync_link(step) {
+            if let Err(error) = self.apply_step_and_sync_link_local(step) {
                 failed.push((step.clone(), error));
             }
         }
-        self.finish_steps(&steps);
+        self.clear_vlan_cache_and_sync_notrack(&steps);
         failed
     }
 
-    fn finish_steps(&mut self, steps: &[Step]) {
+    fn clear_vlan_cache_and_sync_notrack(&mut self, steps: &[Step]) {
         self.unchanged_port_vlans.clear();
         vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
     }
 
     /// Returns whether a rollback would delete the host's link.
-    pub(super) fn has_created_link(&self, link: &IfName) -> bool {
+    pub(super) fn would_rollback_delete_host_link(&self, link: &IfName) -> bool {
         self.undo.iter().any(|step| match step {
             Step::DelLink { side: NetnsSide::Host, name, .. }
             | Step::Tunnel(TunnelStep::Del { name, group: 1.., .. }) => name == link,
@@ -164,9 +164,9 @@ impl<'a> Executor<'a> {
         })
     }
 
-    fn apply_step_and_sync_link(&mut self, step: &Step) -> Result<bool> {
+    fn apply_step_and_sync_link_local(&mut self, step: &Step) -> Result<bool> {
         let changed = self.apply_step(step)?;
-        link_local::sync_link_after_step(self.host, step)?;
+        link_local::sync_link_local_address_after_step(self.host, step)?;
         Ok(changed)
     }
 
@@ -199,11 +199,11 @@ impl<'a> Executor<'a> {
         result.or_fail_with(|| format!("cannot set `{setting}`"))
     }
 
-    fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
+    fn install_anti_spoofing_nft_table(&mut self, port: &SecuredPort) -> Result<()> {
         let name = &port.name;
         let may_have_later_cni_plugins = port.is_chained;
         if may_have_later_cni_plugins {
-            self.block_bandwidth_plugin(name)?;
+            self.add_qdisc_to_block_cni_bandwidth(name)?;
         }
 
         PortIngressTable(name)
@@ -216,7 +216,7 @@ impl<'a> Executor<'a> {
     ///
     /// The plugin would redirect frames through an ifb device, where they bypass the port security
     /// table (`skb_skip_tc_classify`).
-    fn block_bandwidth_plugin(&mut self, port: &IfName) -> Result<()> {
+    fn add_qdisc_to_block_cni_bandwidth(&mut self, port: &IfName) -> Result<()> {
         // A link that is up drops frames while its qdiscs change (`dev_deactivate` in
         // `qdisc_graft`, net/sched/sch_api.c), so the qdisc is added only to a port that is still
         // down, and is never removed.
@@ -242,7 +242,7 @@ impl<'a> Executor<'a> {
         if !matches!(step, Step::Vlan(VlanStep::SetPortVlans { .. })) {
             self.unchanged_port_vlans.clear();
         }
-        link_local::open_link_before_step(self.host, step)?;
+        link_local::unblock_host_input_before_adding_ip(self.host, step)?;
 
         match step {
             Step::AddVeth(pair) => self.create_host_veth_pair(pair),
@@ -255,7 +255,7 @@ impl<'a> Executor<'a> {
             Step::DelLink { side, name, mac, mark } => {
                 self.delete_link_if_owned(*side, name, *mac, mark.as_deref())
             }
-            Step::DelLinks { names } => self.delete_host_links(names),
+            Step::DelLinks { names } => self.delete_host_links_in_one_batch(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::AddStandIn { dev, ip } => self.add_placeholder_address(dev, *ip),
             Step::DelStandIn { dev, ip } => self.delete_placeholder_address(dev, *ip),
@@ -264,7 +264,9 @@ impl<'a> Executor<'a> {
             Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
             Step::AddRules(rules) => add_accept_rules_or_roll_back(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_forward_accept_rules(rules).map(|()| true),
-            Step::SecurePort { port, .. } => self.apply_port_security(port).map(|()| true),
+            Step::SecurePort { port, .. } => {
+                self.install_anti_spoofing_nft_table(port).map(|()| true)
+            }
             Step::UnsecurePort(port) => PortIngressTable(&port.name)
                 .delete()
                 .map(|()| true)

@@ -22,37 +22,38 @@ fn format_disable_ipv6_key(scope: &str) -> String {
     format!("net/ipv6/conf/{scope}/disable_ipv6")
 }
 
-fn is_off(key: &str) -> bool {
+fn is_sysctl_zero(key: &str) -> bool {
     sysctl::get(key).is_some_and(|value| value == "0")
 }
 
 /// Returns whether the host takes IPv4 packets from any sender on `link`.
-pub fn takes_any_ipv4_sender(link: &Link) -> bool {
-    is_off(&format_rp_filter_key(&link.name)) && is_off(&format_rp_filter_key("all"))
+pub fn is_rp_filter_off_for_link(link: &Link) -> bool {
+    is_sysctl_zero(&format_rp_filter_key(&link.name))
+        && is_sysctl_zero(&format_rp_filter_key("all"))
 }
 
 /// Closes `link`, which has no address.
-pub(super) fn close_link(link: &Link) -> Result<()> {
+pub(super) fn enable_rp_filter_and_disable_ipv6(link: &Link) -> Result<()> {
     // A port's frames go to its master, except in Open vSwitch's userspace datapath, where it has none.
     if link.master.is_some() {
         return Ok(());
     }
     // The higher of the link's and the host's value counts, so the loose mode would weaken a strict one.
-    if takes_any_ipv4_sender(link) {
+    if is_rp_filter_off_for_link(link) {
         set_sysctl(&format_rp_filter_key(&link.name), LOOSE_RP_FILTER)?;
     }
     let key = format_disable_ipv6_key(&link.name);
-    if is_off(&key) && is_off(&format_disable_ipv6_key("default")) {
+    if is_sysctl_zero(&key) && is_sysctl_zero(&format_disable_ipv6_key("default")) {
         set_sysctl(&key, "1")?;
     }
     Ok(())
 }
 
-/// Reverts [`close_link`], where the host's defaults are not closed themselves.
-pub(super) fn open_link(link: &Link) -> Result<()> {
+/// Reverts [`enable_rp_filter_and_disable_ipv6`], where the host's defaults are not closed themselves.
+pub(super) fn restore_default_rp_filter_and_ipv6(link: &Link) -> Result<()> {
     let restore_default = |format_key: fn(&str) -> String, closed: &str| {
         let key = format_key(&link.name);
-        if sysctl::get(&key).as_deref() == Some(closed) && is_off(&format_key("default")) {
+        if sysctl::get(&key).as_deref() == Some(closed) && is_sysctl_zero(&format_key("default")) {
             set_sysctl(&key, "0")?;
         }
         Ok(())

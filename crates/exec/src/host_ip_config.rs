@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 
 use crate::Executor;
 use crate::executor::add_accept_rules_or_roll_back;
-use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::kernel_error::{ignore_not_found, map_already_exists_to_false, wrap_kernel_error};
 use crate::new_link::retry_on_errno;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::{HostIpConfigStep, NetnsSide};
@@ -31,7 +31,7 @@ impl Executor<'_> {
         let result = match step {
             HostIpConfigStep::AddAddress { dev, address } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
-                    ignore_already_exists(raw_ip_config::add_address(host, index, address))
+                    map_already_exists_to_false(raw_ip_config::add_address(host, index, address))
                 })?
             }
             HostIpConfigStep::DelAddress { dev, address } => ignore_not_found(
@@ -41,7 +41,7 @@ impl Executor<'_> {
             ),
             HostIpConfigStep::AddRoute { dev, route } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
-                    ignore_already_exists(raw_ip_config::prepend_route(host, index, route))
+                    map_already_exists_to_false(raw_ip_config::prepend_route(host, index, route))
                 })?
             }
             HostIpConfigStep::DelRoute { dev, route } => ignore_not_found(
@@ -78,14 +78,16 @@ impl Executor<'_> {
             HostIpConfigStep::SetAdmin { name, up: false } => {
                 link::set_down(self.host, name).map(|()| true)
             }
-            HostIpConfigStep::LimitMtu { bridge, mtu, .. } => {
-                self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu > *mtu, *mtu)
-            }
-            HostIpConfigStep::RestoreMtu { bridge, limited, before } => {
-                self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before)
-            }
+            HostIpConfigStep::LimitMtu { bridge, mtu, .. } => self
+                .set_bridge_mtu_if_predicate_holds(bridge, |current_mtu| current_mtu > *mtu, *mtu),
+            HostIpConfigStep::RestoreMtu { bridge, limited, before } => self
+                .set_bridge_mtu_if_predicate_holds(
+                    bridge,
+                    |current_mtu| current_mtu == *limited,
+                    *before,
+                ),
             HostIpConfigStep::Confirm { dev, mac, queries, seconds } => {
-                return self.probe_gateways(dev, *mac, queries, *seconds);
+                return self.require_gateways_answer_probe(dev, *mac, queries, *seconds);
             }
             HostIpConfigStep::Announce { dev, mac, addresses } => {
                 return self.announce_host_addresses(dev, *mac, addresses).map(|()| true);
@@ -120,7 +122,7 @@ impl Executor<'_> {
     /// The kernel may already have adapted the MTU to the bridge's ports. It does that unless the
     /// MTU was set explicitly (`br_mtu_auto_adjust` in net/bridge/br_if.c), and does not report
     /// which case applies.
-    fn set_bridge_mtu_if(
+    fn set_bridge_mtu_if_predicate_holds(
         &mut self,
         bridge: &IfName,
         needs_change: impl Fn(u32) -> bool,
@@ -134,7 +136,7 @@ impl Executor<'_> {
     }
 
     /// Fails unless all gateways answer a probe in time. Returns `false`, because nothing changes.
-    fn probe_gateways(
+    fn require_gateways_answer_probe(
         &mut self,
         dev: &IfName,
         mac: Mac,
@@ -215,7 +217,7 @@ fn set_ipv6_prefix_length(
     ip: IpNetwork,
     before: IpNetwork,
 ) -> KernelResult<()> {
-    let routes = route_prefsrc::list_routes_with_source(netlink, ip.ip())?;
+    let routes = route_prefsrc::list_ipv6_routes_with_prefsrc(netlink, ip.ip())?;
     let mut replace_address = |old, new| -> KernelResult<()> {
         addr::delete(netlink, link, old)?;
         addr::add(netlink, link, new)?;

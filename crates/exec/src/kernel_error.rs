@@ -27,7 +27,7 @@ pub(super) fn add_link_vanished_hint(error: Error) -> Error {
 
 /// Returns whether a kernel request added its object. `EEXIST` yields `false` instead of an error,
 /// so that a rollback leaves the existing object alone.
-pub(super) fn ignore_already_exists(outcome: KernelResult<()>) -> KernelResult<bool> {
+pub(super) fn map_already_exists_to_false(outcome: KernelResult<()>) -> KernelResult<bool> {
     match outcome {
         Err(error) if error.is_already_exists() => Ok(false),
         outcome => outcome.map(|()| true),

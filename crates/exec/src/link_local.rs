@@ -6,7 +6,7 @@
 use crate::{dry_run, host_input};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::link_local::{self, LinkLocalChange};
-use netpipe_plan::step::created_link::{OVS_BRIDGE_GROUP, find_created_link};
+use netpipe_plan::step::created_link::{OVS_BRIDGE_GROUP, find_ipv6_capable_link_created_by_step};
 use netpipe_plan::{OvsStep, Step};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -15,59 +15,69 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::{addr, link};
 
 /// Opens the host link to which `step` is about to add an address, if netpipe has closed it.
-pub(super) fn open_link_before_step(host: &mut NetlinkSocket, step: &Step) -> Result<()> {
+pub(super) fn unblock_host_input_before_adding_ip(
+    host: &mut NetlinkSocket,
+    step: &Step,
+) -> Result<()> {
     let Some(name) = link_local::find_link_gaining_address(step) else {
         return Ok(());
     };
     match find_link(host, name.as_str())?.filter(link_local::is_managed) {
         Some(link) if !link.ipv6 || link.addr_gen_mode == AddrGenMode::NONE => {
-            host_input::open_link(&link)
+            host_input::restore_default_rp_filter_and_ipv6(&link)
         }
         _ => Ok(()),
     }
 }
 
 /// Updates the host link that `step` has just created or changed, if any.
-pub(super) fn sync_link_after_step(host: &mut NetlinkSocket, step: &Step) -> Result<()> {
+pub(super) fn sync_link_local_address_after_step(
+    host: &mut NetlinkSocket,
+    step: &Step,
+) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
 
     if let Step::Ovs(OvsStep::AddBridge { bridge, .. }) = step {
-        return sync_ovs_bridge(host, &bridge.name);
+        return mark_ovs_bridge_and_sync_link_local(host, &bridge.name);
     }
     if let Step::Ovs(OvsStep::AddPort { port, .. }) = step {
-        return close_own_veth(host, port.name.as_str());
+        return block_host_input_on_own_veth(host, port.name.as_str());
     }
     // A new link cannot send yet, so it has no address to delete.
-    if let Some(name) = find_created_link(step) {
+    if let Some(name) = find_ipv6_capable_link_created_by_step(step) {
         let result = addr_gen::set_mode(host, name, AddrGenMode::NONE);
-        return add_error_context(name.as_str(), result);
+        return wrap_error_unless_link_or_ipv6_absent(name.as_str(), result);
     }
-    link_local::find_affected_link(step).map_or(Ok(()), |name| sync_link(host, name))
+    link_local::find_host_link_affected_by_step(step)
+        .map_or(Ok(()), |name| sync_link_local_ip_and_host_input(host, name))
 }
 
 /// Closes the host end of a veth of netpipe's. Its other end may still be waiting for an engine.
-fn close_own_veth(host: &mut NetlinkSocket, name: &str) -> Result<()> {
+fn block_host_input_on_own_veth(host: &mut NetlinkSocket, name: &str) -> Result<()> {
     match find_link(host, name)?.filter(link_local::is_own_veth) {
-        Some(link) => host_input::close_link(&link),
+        Some(link) => host_input::enable_rp_filter_and_disable_ipv6(&link),
         None => Ok(()),
     }
 }
 
 /// Marks the link of one of netpipe's Open vSwitch bridges as managed, and updates it.
-pub fn sync_ovs_bridge(host: &mut NetlinkSocket, name: &IfName) -> Result<()> {
+pub fn mark_ovs_bridge_and_sync_link_local(host: &mut NetlinkSocket, name: &IfName) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
 
-    add_error_context(name.as_str(), link::set_group(host, name, OVS_BRIDGE_GROUP))?;
-    sync_link(host, name.as_str())
+    wrap_error_unless_link_or_ipv6_absent(
+        name.as_str(),
+        link::set_interface_group(host, name, OVS_BRIDGE_GROUP),
+    )?;
+    sync_link_local_ip_and_host_input(host, name.as_str())
 }
 
 /// Adds or removes the link-local address of the host link `name`, if netpipe manages it. Closes the
 /// link if that leaves it without an address.
-pub fn sync_link(host: &mut NetlinkSocket, name: &str) -> Result<()> {
+pub fn sync_link_local_ip_and_host_input(host: &mut NetlinkSocket, name: &str) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
@@ -82,16 +92,19 @@ pub fn sync_link(host: &mut NetlinkSocket, name: &str) -> Result<()> {
     let default_mode = addr_gen::get_default_mode();
     let change = link_local::plan_change(&link, &addresses, default_mode);
     if addresses.is_empty() || matches!(change, Some(LinkLocalChange::Remove(_))) {
-        host_input::close_link(&link)?;
+        host_input::enable_rp_filter_and_disable_ipv6(&link)?;
     }
-    add_error_context(name, apply_change(host, &link, change, default_mode))
+    wrap_error_unless_link_or_ipv6_absent(
+        name,
+        add_or_remove_link_local_address(host, &link, change, default_mode),
+    )
 }
 
 fn find_link(host: &mut NetlinkSocket, name: &str) -> Result<Option<Link>> {
     link::find(host, name).or_fail_with(|| format!("cannot look up `{name}`"))
 }
 
-fn apply_change(
+fn add_or_remove_link_local_address(
     host: &mut NetlinkSocket,
     link: &Link,
     change: Option<LinkLocalChange>,
@@ -123,7 +136,7 @@ fn apply_change(
 }
 
 /// A link that has vanished, or that has no IPv6, is no failure.
-fn add_error_context(name: &str, result: KernelResult<()>) -> Result<()> {
+fn wrap_error_unless_link_or_ipv6_absent(name: &str, result: KernelResult<()>) -> Result<()> {
     match result {
         Err(error) if error.is_not_found() || error.errno == libc::EAFNOSUPPORT => Ok(()),
         result => result.or_fail_with(|| format!("cannot set the link-local address of `{name}`")),

@@ -7,7 +7,7 @@
 use std::os::fd::AsFd;
 
 use crate::kernel_error::{add_link_vanished_hint, ignore_not_found, wrap_kernel_error};
-use crate::mtu_pin::pin_mtu_if_needed;
+use crate::mtu_pin::pin_mtu_of_empty_foreign_bridge;
 use crate::new_link::retry_on_errno;
 use crate::{Executor, dry_run};
 use netpipe_base::{Error, NsenterPrefix, Result, ResultExt};
@@ -130,7 +130,7 @@ impl Executor<'_> {
     ) -> Result<KernelResult<Option<u32>>> {
         if let Some(master) = master
             && pair.host_mtu != DEFAULT_MTU
-            && let Err(error) = pin_mtu_if_needed(self.host, master)
+            && let Err(error) = pin_mtu_of_empty_foreign_bridge(self.host, master)
         {
             return Ok(Err(error));
         }
@@ -189,11 +189,12 @@ impl Executor<'_> {
 
     /// Deletes several host links in one kernel operation, by first putting them into an unused
     /// link group.
-    pub(super) fn delete_host_links(&mut self, names: &[IfName]) -> Result<bool> {
+    pub(super) fn delete_host_links_in_one_batch(&mut self, names: &[IfName]) -> Result<bool> {
         self.ifindex_cache.clear();
         let error_message = || format!("cannot delete {} links", names.len());
-        let group = link::find_unused_group(self.host).or_fail_with(error_message)?;
-        link::delete_batch(self.host, names, group).or_fail_with(error_message)?;
+        let group = link::find_unused_interface_group_id(self.host).or_fail_with(error_message)?;
+        link::delete_links_via_interface_group(self.host, names, group)
+            .or_fail_with(error_message)?;
         Ok(true)
     }
 
@@ -220,7 +221,9 @@ impl Executor<'_> {
         }
         // Deleting a VLAN link also deletes the links stacked on it, in any namespace. Check for
         // such links here, because the plan counted only the containers in its own store.
-        if candidate.vlan.is_some() && !other_netns::find_upper_links(candidate.index)?.is_empty() {
+        if candidate.vlan.is_some()
+            && !other_netns::find_child_links_in_other_netns(candidate.index)?.is_empty()
+        {
             return Ok(false);
         }
 
@@ -245,7 +248,7 @@ impl Executor<'_> {
         index
             .and_then(|index| {
                 if master.is_some() {
-                    pin_mtu_if_needed(self.host, index)?;
+                    pin_mtu_of_empty_foreign_bridge(self.host, index)?;
                 }
                 link::set_master(self.host, name, index)
             })
@@ -266,7 +269,7 @@ impl Executor<'_> {
                     route::add(netlink, &route)
                 }
             })?;
-        outcome.map_err(|error| route_error("add", new, error))?;
+        outcome.map_err(|error| route_add_or_delete_error("add", new, error))?;
         Ok(true)
     }
 
@@ -277,7 +280,7 @@ impl Executor<'_> {
                 let route = route::Route { link: link_index, ..old.route.clone() };
                 route::delete(netlink, &route)
             })?;
-        ignore_not_found(outcome).map_err(|error| route_error("delete", old, error))
+        ignore_not_found(outcome).map_err(|error| route_add_or_delete_error("delete", old, error))
     }
 }
 
@@ -301,7 +304,7 @@ fn set_master_error(message: String, error: KernelError) -> Error {
     }
 }
 
-fn route_error(
+fn route_add_or_delete_error(
     verb: &str,
     InterfaceRoute { dev, route }: &InterfaceRoute,
     error: KernelError,

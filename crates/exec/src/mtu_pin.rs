@@ -18,9 +18,12 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 static SEEN_PORTS: Mutex<BTreeMap<u32, u32>> = Mutex::new(BTreeMap::new());
 
 /// Pins the MTU of the bridge with this index, if it is foreign and empty.
-pub(crate) fn pin_mtu_if_needed(host: &mut NetlinkSocket, index: u32) -> KernelResult<()> {
+pub(crate) fn pin_mtu_of_empty_foreign_bridge(
+    host: &mut NetlinkSocket,
+    index: u32,
+) -> KernelResult<()> {
     if let Some(bridge) = link::get_by_index(host, index)?
-        && needs_pin(host, &bridge)?
+        && is_empty_foreign_bridge_with_custom_mtu(host, &bridge)?
         && let Ok(name) = bridge.name.parse()
     {
         link::set_mtu(host, &name, bridge.mtu + 1)?;
@@ -30,7 +33,7 @@ pub(crate) fn pin_mtu_if_needed(host: &mut NetlinkSocket, index: u32) -> KernelR
 }
 
 /// Returns `steps` with the pins that running them now would add, for a dry run to show.
-pub fn with_pin_steps(steps: &[Step]) -> Vec<Step> {
+pub fn with_mtu_pin_steps_for_dry_run(steps: &[Step]) -> Vec<Step> {
     let mut seen_bridges = BTreeSet::new();
     let mut shown = Vec::new();
     for step in steps {
@@ -42,8 +45,8 @@ pub fn with_pin_steps(steps: &[Step]) -> Vec<Step> {
         if let Some(name) = bridge.filter(|name| seen_bridges.insert(*name))
             && let Some(mtu) = find_mtu_to_pin(name)
         {
-            shown.push(Step::new_set_mtu(NetnsSide::Host, name, mtu + 1, mtu));
-            shown.push(Step::new_set_mtu(NetnsSide::Host, name, mtu, mtu + 1));
+            shown.push(Step::build_set_mtu_step(NetnsSide::Host, name, mtu + 1, mtu));
+            shown.push(Step::build_set_mtu_step(NetnsSide::Host, name, mtu, mtu + 1));
         }
         shown.push(step.clone());
     }
@@ -53,18 +56,21 @@ pub fn with_pin_steps(steps: &[Step]) -> Vec<Step> {
 fn find_mtu_to_pin(name: &IfName) -> Option<u32> {
     let host = &mut NetlinkSocket::open().ok()?;
     let bridge = link::find(host, name.as_str()).ok()??;
-    needs_pin(host, &bridge).ok()?.then_some(bridge.mtu)
+    is_empty_foreign_bridge_with_custom_mtu(host, &bridge).ok()?.then_some(bridge.mtu)
 }
 
-fn needs_pin(host: &mut NetlinkSocket, bridge: &Link) -> KernelResult<bool> {
+fn is_empty_foreign_bridge_with_custom_mtu(
+    host: &mut NetlinkSocket,
+    bridge: &Link,
+) -> KernelResult<bool> {
     Ok(bridge.is_bridge()
         && !is_created_by_netpipe(bridge)
         && ![DEFAULT_MTU, u16::MAX.into()].contains(&bridge.mtu)
-        && !has_port(host, bridge.index)?)
+        && !bridge_has_any_port(host, bridge.index)?)
 }
 
 /// The carrier does not tell, because a bridge that has never had a port has one.
-fn has_port(host: &mut NetlinkSocket, bridge: u32) -> KernelResult<bool> {
+fn bridge_has_any_port(host: &mut NetlinkSocket, bridge: u32) -> KernelResult<bool> {
     let seen = lock_ignoring_poison(&SEEN_PORTS).get(&bridge).copied();
     if let Some(index) = seen
         && link::get_by_index(host, index)?.is_some_and(|port| port.master == Some(bridge))
@@ -72,12 +78,12 @@ fn has_port(host: &mut NetlinkSocket, bridge: u32) -> KernelResult<bool> {
         return Ok(true);
     }
     let ports = link::list_bridge_ports(host, bridge)?;
-    note_ports(bridge, &ports);
+    cache_first_bridge_port(bridge, &ports);
     Ok(!ports.is_empty())
 }
 
 /// Takes the ports of the bridge with this index from a caller that has listed them anyway.
-pub fn note_ports(bridge: u32, ports: &[Link]) {
+pub fn cache_first_bridge_port(bridge: u32, ports: &[Link]) {
     if let Some(port) = ports.first() {
         lock_ignoring_poison(&SEEN_PORTS).insert(bridge, port.index);
     }

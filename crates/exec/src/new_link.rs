@@ -111,7 +111,8 @@ pub(super) fn retry_on_errno(
     errno: i32,
     mut work: impl FnMut() -> KernelResult<()>,
 ) -> KernelResult<()> {
-    let deadline = interrupt.retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_INTERVAL);
+    let deadline =
+        interrupt.new_interruptible_retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_INTERVAL);
     loop {
         let result = work();
         let should_retry = result.as_ref().is_err_and(|error| error.errno == errno);

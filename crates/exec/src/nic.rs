@@ -25,23 +25,24 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::AddVlan(vlan) => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &vlan.parent, |host, parent| {
-                    let link = build_host_link_params(&vlan.name, None, &vlan.mark);
+                    let link = build_new_link_params_in_host_netns(&vlan.name, None, &vlan.mark);
                     new_link::add_vlan(host, &link, parent, vlan.id, vlan.protocol)
                 })?
             }
             NicSubinterfaceStep::AddShim { shim } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &shim.parent, |host, parent| {
-                    let link = build_host_link_params(&shim.name, shim.mac, &shim.mark);
+                    let link =
+                        build_new_link_params_in_host_netns(&shim.name, shim.mac, &shim.mark);
                     new_link::add_macvlan_or_ipvlan(host, &link, parent, shim.mode, &[])
                 })?
             }
             NicSubinterfaceStep::Mark { side, name, mark } => {
                 let netlink = self.netlink_for_side(*side)?;
-                new_link::set_or_clear_owner_mark(netlink, name, mark, MarkChange::Set)
+                new_link::set_or_clear_owner_alias_and_group(netlink, name, mark, MarkChange::Set)
             }
             NicSubinterfaceStep::Unmark { side, name, mark } => {
                 let netlink = self.netlink_for_side(*side)?;
-                new_link::set_or_clear_owner_mark(netlink, name, mark, MarkChange::Clear)
+                new_link::set_or_clear_owner_alias_and_group(netlink, name, mark, MarkChange::Clear)
             }
             NicSubinterfaceStep::SetMode { name, desired, .. } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
@@ -77,7 +78,7 @@ impl Executor<'_> {
     }
 }
 
-fn build_host_link_params<'a>(
+fn build_new_link_params_in_host_netns<'a>(
     name: &'a IfName,
     mac: Option<Mac>,
     mark: &'a str,

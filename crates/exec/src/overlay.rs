@@ -24,7 +24,7 @@ use netpipe_sys::{link, tunnel};
 ///
 /// The kernel keeps the tunnel's socket in the namespace that the netlink request comes from, so
 /// the request is sent from the underlay: `desired.underlay_netns` if set, and otherwise the host.
-pub(super) fn create_tunnel_from_host_or_hub(
+pub(super) fn create_tunnel_from_underlay_netns(
     host: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,
     netns: &Netns,
@@ -181,7 +181,7 @@ pub fn set_or_delete_remote_container_route(
         // local container must stay.
         let was_deleted = static_route::delete_by_dest_and_link(&mut netlink, ip.into(), link)?;
         if let Some(route) = route {
-            static_route::add_if_absent(&mut netlink, &route.with_link(link))?;
+            static_route::add_if_absent(&mut netlink, &route.with_output_link_identifier(link))?;
         }
         Ok(was_deleted)
     })?;

@@ -33,7 +33,7 @@ impl Executor<'_> {
         // The real address must be able to receive packets before its copy goes.
         self.wait_for_ipv6_address_ready(ip)?;
         let host_prefix = ip.into();
-        self.apply_link_step(&Step::new_delete_address(NetnsSide::Target, dev, host_prefix))
+        self.apply_link_step(&Step::build_delete_address_step(NetnsSide::Target, dev, host_prefix))
     }
 
     /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in
@@ -47,7 +47,8 @@ impl Executor<'_> {
         }
 
         let interrupt = self.interrupt;
-        let deadline = interrupt.retry_timer(ADDRESS_READY_TIMEOUT, Duration::from_millis(1));
+        let deadline = interrupt
+            .new_interruptible_retry_timer(ADDRESS_READY_TIMEOUT, Duration::from_millis(1));
         loop {
             let is_ready =
                 ipv6_address_has_local_routes(self.netlink_for_side(NetnsSide::Target)?, ip)

@@ -2,7 +2,7 @@
 //! tables.
 
 use crate::Executor;
-use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::kernel_error::{ignore_not_found, map_already_exists_to_false, wrap_kernel_error};
 use netpipe_base::{Error, NsenterPrefix, Result};
 use netpipe_plan::{NetnsSide, PolicyRoutingStep};
 use netpipe_sys::netlink::KernelError;
@@ -18,7 +18,7 @@ impl Executor<'_> {
                     self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
                         let route = route_with_ifindex(route, link);
                         let result = policy_routing::add_non_main_table_route(netlink, &route);
-                        ignore_already_exists(result)
+                        map_already_exists_to_false(result)
                     });
                 added?
             }

@@ -11,12 +11,12 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 
 use crate::executor::add_accept_rules_or_roll_back;
-use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::kernel_error::{ignore_not_found, map_already_exists_to_false, wrap_kernel_error};
 use crate::stale_flows::StaleFlowFilter;
 use crate::{Executor, access_lists, overlay, shaping, tenant_exit};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::router::stale::StaleRouterFirewallState;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns};
 use netpipe_spec::{IfName, link_creation_group_for_owner_mark};
@@ -82,7 +82,7 @@ impl Executor<'_> {
             // A tunnel is created from outside the router, so this one step does not enter the
             // namespace.
             RouterStep::AddTunnel(tunnel) => {
-                overlay::create_tunnel_from_host_or_hub(self.host, tunnel, netns).map(|()| true)
+                overlay::create_tunnel_from_underlay_netns(self.host, tunnel, netns).map(|()| true)
             }
             _ => netns.run_inside(|| {
                 run_step_and_delete_stale_flows(netlink, location, step, peer_netns)
@@ -166,7 +166,9 @@ pub(super) fn apply_step_in_current_netns(
             .or_fail_with(|| format!("cannot announce the addresses of `{name}`"))?,
         RouterStep::DisableChecksumOffload(port) => ethtool::set_tx_checksum(port, false)
             .or_fail_with(|| format!("cannot turn off the checksum offload of `{port}`"))?,
-        RouterStep::LimitRate(link, limit) => shaping::limit_rate(netlink, link, limit.as_ref())?,
+        RouterStep::LimitRate(link, limit) => {
+            shaping::set_or_remove_tbf_rate_limit(netlink, link, limit.as_ref())?;
+        }
         RouterStep::WriteTable { table, .. } => return write_nft_table(table),
         RouterStep::DelTable(name, _) => {
             NftTable::delete(name).map_err(|error| nft_table_error(name, error))?;
@@ -176,10 +178,10 @@ pub(super) fn apply_step_in_current_netns(
         }
         // A patch's second field says what it makes stale. Stale conntrack flows are deleted by the
         // caller. What is left of the containers that used to have an address is purged here.
-        RouterStep::PatchTable(patch, StaleRouterEntries::Flows(_)) => {
+        RouterStep::PatchTable(patch, StaleRouterFirewallState::Flows(_)) => {
             patch.apply().map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
-        RouterStep::PatchTable(patch, StaleRouterEntries::AddressOwners(stale)) => {
+        RouterStep::PatchTable(patch, StaleRouterFirewallState::AddressOwners(stale)) => {
             access_lists::patch_nft_table_and_purge_old_ips(patch, stale)?;
         }
         RouterStep::Exit(step) => return tenant_exit::apply_exit_routing_step(netlink, step),
@@ -287,18 +289,18 @@ fn apply_link_route_or_sysctl_setting(
         NetnsConfigObject::Address(name, ip) => link::require_index_by_name(netlink, name.as_str())
             .and_then(|index| addr::add(netlink, index, *ip)),
         NetnsConfigObject::Route(route) => {
-            let route = resolve_route_link(netlink, route)?;
+            let route = resolve_route_ifname_to_index(netlink, route)?;
             static_route::replace(netlink, &route)
         }
         NetnsConfigObject::MarkedRoute(mark, route) => {
-            let route = resolve_route_link(netlink, route)?;
+            let route = resolve_route_ifname_to_index(netlink, route)?;
             fwmark_route::replace_route_and_add_rule(netlink, *mark, &route)
         }
     };
-    ignore_already_exists(result)
+    map_already_exists_to_false(result)
 }
 
-fn resolve_route_link(
+fn resolve_route_ifname_to_index(
     netlink: &mut NetlinkSocket,
     route: &StaticRoute<IfName>,
 ) -> KernelResult<StaticRoute<u32>> {
@@ -306,7 +308,7 @@ fn resolve_route_link(
         Some(name) => Some(link::require_index_by_name(netlink, name.as_str())?),
         None => None,
     };
-    Ok(route.with_link(index))
+    Ok(route.with_output_link_identifier(index))
 }
 
 /// Deletes an address, route, FDB entry or neighbour entry, or takes a link out of its bridge.
@@ -336,10 +338,14 @@ fn delete_address_route_or_l2_entry(
         }
         (NetnsConfigObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
         (NetnsConfigObject::Route(route), index) => {
-            static_route::delete(netlink, &route.with_link(index))
+            static_route::delete(netlink, &route.with_output_link_identifier(index))
         }
         (NetnsConfigObject::MarkedRoute(mark, route), index) => {
-            fwmark_route::delete_route_and_rule(netlink, *mark, &route.with_link(index))
+            fwmark_route::delete_route_and_rule(
+                netlink,
+                *mark,
+                &route.with_output_link_identifier(index),
+            )
         }
         _ => Ok(false),
     }

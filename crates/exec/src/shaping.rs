@@ -57,7 +57,7 @@ impl Executor<'_> {
 
 /// Sets or removes the limit on a link's rate. Leaves another program's root qdisc alone, and its
 /// queue below the tbf for as long as the tbf stays.
-pub(super) fn limit_rate(
+pub(super) fn set_or_remove_tbf_rate_limit(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
     limit: Option<&SharedRateLimit>,
@@ -76,12 +76,12 @@ pub(super) fn limit_rate(
     update_qdiscs(netlink, index, &desired, &current)
         .map_err(|(kind, error)| qdisc_error(error_message(), kind, error))?;
 
-    let keeps_foreign_queue =
-        can_keep_root(&desired, &current) && qdisc::has_foreign_tbf_queue(&qdiscs, index);
+    let keeps_foreign_queue = can_modify_root_qdisc_in_place(&desired, &current)
+        && qdisc::has_foreign_child_qdisc_under_tbf(&qdiscs, index);
     let Some(limit) = limit.filter(|_| !keeps_foreign_queue) else {
         return Ok(());
     };
-    match qdisc::set_fq_codel(netlink, index, &limit.queue) {
+    match qdisc::set_fq_codel_as_tbf_child(netlink, index, &limit.queue) {
         // Without fq_codel, the flows share the tbf's own FIFO.
         Err(error) if error.errno == libc::ENOENT => Ok(()),
         result => result.map_err(|error| wrap_kernel_error(error_message(), error)),
@@ -120,7 +120,7 @@ fn update_qdiscs(
     current: &ShapingQdiscs,
 ) -> QdiscResult {
     let tag_error = |kind: &'static str| move |error| (kind, error);
-    let remaining = if can_keep_root(desired, current) {
+    let remaining = if can_modify_root_qdisc_in_place(desired, current) {
         *current
     } else {
         delete_root_qdisc(netlink, link_index, current).map_err(tag_error("qdisc"))?;
@@ -147,9 +147,9 @@ fn update_qdiscs(
 
 /// Returns whether the current root qdisc can be modified into the desired one. netem is the root if
 /// there is one, with tbf as its child. Otherwise tbf is the root.
-fn can_keep_root(desired: &ShapingQdiscs, current: &ShapingQdiscs) -> bool {
+fn can_modify_root_qdisc_in_place(desired: &ShapingQdiscs, current: &ShapingQdiscs) -> bool {
     match (&desired.netem, &current.netem) {
-        _ if desired.shrinks_burst_of(current) => false,
+        _ if desired.has_smaller_tbf_burst_than(current) => false,
         (Some(_), Some(current_netem)) => !current_netem.has_foreign_options,
         (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
         _ => false,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::{StaleRouterEntries, StaleServiceFlows};
+use netpipe_plan::router::stale::{StaleRouterFirewallState, StaleServiceFlows};
 use netpipe_plan::router::{NetnsConfigObject, PortForward};
 use netpipe_plan::{RouterStep, RouterStepNetns, Step, TenantExitRoutingStep};
 use netpipe_sys::addr;
@@ -80,7 +80,7 @@ impl StaleFlowFilter {
             // Published ports are elements of nftables maps. `before` has the table's elements
             // before the step, and `translated` the newly masqueraded subnets.
             RouterStep::WriteTable { table, before, translated } => {
-                PublishedPortChange::from_element_changes(
+                PublishedPortChange::from_nft_set_element_changes(
                     before.difference(&table.elements),
                     &table.elements,
                     translated,
@@ -90,12 +90,16 @@ impl StaleFlowFilter {
             RouterStep::DelTable(_, before) => {
                 let nothing_added = [];
                 let no_new_subnets = &[];
-                PublishedPortChange::from_element_changes(before, nothing_added, no_new_subnets)
-                    .map(Self::Ports)
+                PublishedPortChange::from_nft_set_element_changes(
+                    before,
+                    nothing_added,
+                    no_new_subnets,
+                )
+                .map(Self::Ports)
             }
             RouterStep::EditTable { edit, .. } => {
                 let no_new_subnets = &[];
-                PublishedPortChange::from_element_changes(
+                PublishedPortChange::from_nft_set_element_changes(
                     &edit.removed,
                     &edit.added,
                     no_new_subnets,
@@ -104,7 +108,7 @@ impl StaleFlowFilter {
             }
             // A patch of the services names its stale flows itself. The default value means that
             // there are none.
-            RouterStep::PatchTable(_, StaleRouterEntries::Flows(stale))
+            RouterStep::PatchTable(_, StaleRouterFirewallState::Flows(stale))
                 if *stale != StaleServiceFlows::default() =>
             {
                 Some(Self::Services(stale.clone()))
@@ -140,7 +144,11 @@ impl StaleFlowFilter {
             }
             Self::Services(stale) => {
                 let is_stale = |flow: &ConntrackFlow| {
-                    stale.contains_flow(flow.transport, flow.destination, flow.reply_source)
+                    stale.includes_conntrack_flow(
+                        flow.transport,
+                        flow.destination,
+                        flow.reply_source,
+                    )
                 };
                 for family in stale.affected_ip_families() {
                     conntrack::delete_matching_udp_flows(family, is_stale)
@@ -187,13 +195,13 @@ pub(super) struct PublishedPortChange {
 impl PublishedPortChange {
     /// Builds the change from the set elements that a step removes and adds. Returns `None` if no
     /// flow can become stale.
-    fn from_element_changes<'e>(
+    fn from_nft_set_element_changes<'e>(
         removed: impl IntoIterator<Item = &'e SetElement>,
         added: impl IntoIterator<Item = &'e SetElement>,
         translated: &[IpNetwork],
     ) -> Option<Self> {
         let added_ports = Vec::from_iter(added.into_iter().filter_map(PortForward::from_element));
-        let removed_ports = list_ended_forwards(removed, &added_ports);
+        let removed_ports = list_removed_port_forwards(removed, &added_ports);
         let mut new_udp = added_ports;
         new_udp.retain(|port| port.transport == L4Protocol::Udp);
 
@@ -206,7 +214,7 @@ impl PublishedPortChange {
     /// Returns whether a flow uses a removed port, or is a UDP flow that a new port or a newly
     /// masqueraded subnet should have translated. `local_ips` are the namespace's own addresses.
     fn is_flow_stale(&self, flow: &ConntrackFlow, local_ips: &BTreeSet<IpAddr>) -> bool {
-        if self.uses_removed_port(flow) {
+        if self.flow_uses_unpublished_port(flow) {
             return true;
         }
         // For a new port or new masquerading, only UDP flows are deleted: a TCP client opens a new
@@ -217,20 +225,24 @@ impl PublishedPortChange {
 
         let destination_ip = flow.destination.ip();
         let is_to_local = destination_ip.is_loopback() || local_ips.contains(&destination_ip);
-        if self.new_udp.iter().any(|forward| has_missed_forward(flow, forward, is_to_local)) {
+        if self
+            .new_udp
+            .iter()
+            .any(|forward| is_udp_flow_missing_new_port_forward(flow, forward, is_to_local))
+        {
             return true;
         }
-        !is_to_local && self.has_missed_masquerading(flow)
+        !is_to_local && self.is_flow_missing_new_masquerade(flow)
     }
 
-    fn uses_removed_port(&self, flow: &ConntrackFlow) -> bool {
+    fn flow_uses_unpublished_port(&self, flow: &ConntrackFlow) -> bool {
         let host_port = flow.destination.port();
         let forwarded_to = flow.reply_source;
         self.removed_ports.contains(&(flow.transport, host_port, forwarded_to))
     }
 
     /// Returns whether the flow leaves a newly masqueraded subnet with its original source.
-    fn has_missed_masquerading(&self, flow: &ConntrackFlow) -> bool {
+    fn is_flow_missing_new_masquerade(&self, flow: &ConntrackFlow) -> bool {
         let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
         let leaves_subnets =
             is_masqueraded(flow.source.ip()) && !is_masqueraded(flow.reply_source.ip());
@@ -243,7 +255,7 @@ impl PublishedPortChange {
 ///
 /// A port may have been forwarded to the tenant's link-local address before the tenant got a private
 /// one. That redirection keeps the port's connections, so they end only when the port is removed.
-fn list_ended_forwards<'e>(
+fn list_removed_port_forwards<'e>(
     removed: impl IntoIterator<Item = &'e SetElement>,
     added: &[PortForward],
 ) -> BTreeSet<(L4Protocol, u16, SocketAddr)> {
@@ -269,7 +281,11 @@ fn list_ended_forwards<'e>(
 
 /// Returns whether a UDP flow goes to the new port `forward`, but was not forwarded to that port's
 /// destination. `is_to_local` says that the flow goes to one of the namespace's own addresses.
-fn has_missed_forward(flow: &ConntrackFlow, forward: &PortForward, is_to_local: bool) -> bool {
+fn is_udp_flow_missing_new_port_forward(
+    flow: &ConntrackFlow,
+    forward: &PortForward,
+    is_to_local: bool,
+) -> bool {
     let destination = flow.destination;
     let matches_port =
         forward.port == destination.port() && forward.to.is_ipv6() == destination.is_ipv6();

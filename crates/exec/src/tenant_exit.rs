@@ -1,6 +1,6 @@
 //! Runs the steps of [`TenantExitRoutingStep`] on the host.
 
-use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::kernel_error::{ignore_not_found, map_already_exists_to_false, wrap_kernel_error};
 use netpipe_base::Result;
 use netpipe_plan::TenantExitRoutingStep;
 use netpipe_sys::conntrack;
@@ -13,13 +13,13 @@ pub(super) fn apply_exit_routing_step(
 ) -> Result<bool> {
     let outcome = match step {
         TenantExitRoutingStep::AddRule(rule) => {
-            ignore_already_exists(tenant_exit_rule::add(netlink, *rule))
+            map_already_exists_to_false(tenant_exit_rule::add(netlink, *rule))
         }
         TenantExitRoutingStep::DelRule(rule) => {
             ignore_not_found(tenant_exit_rule::delete(netlink, *rule))
         }
         TenantExitRoutingStep::AddRoute(route, _) => {
-            ignore_already_exists(policy_routing::add_non_main_table_route(netlink, route))
+            map_already_exists_to_false(policy_routing::add_non_main_table_route(netlink, route))
         }
         TenantExitRoutingStep::DelRoute(route) => {
             ignore_not_found(policy_routing::delete_non_main_table_route(netlink, route))

@@ -35,7 +35,9 @@ impl TrialHub {
         };
 
         // New links copy the namespace's sysctls, so those come first.
-        hub.add_objects(objects.iter().filter(|object| object.is_global_sysctl()))?;
+        hub.apply_link_and_route_config_in_netns(
+            objects.iter().filter(|object| object.is_global_sysctl()),
+        )?;
         for tunnel in tunnels {
             let underlay = match tunnel.underlay_netns {
                 Some(_) => &mut hub.netlink,
@@ -45,11 +47,13 @@ impl TrialHub {
                 .map_err(|error| overlay::tunnel_creation_error(tunnel, error))?;
             hub.tunnels.push(tunnel.name.clone());
         }
-        hub.add_objects(objects.iter().filter(|object| !object.is_global_sysctl()))?;
+        hub.apply_link_and_route_config_in_netns(
+            objects.iter().filter(|object| !object.is_global_sysctl()),
+        )?;
         Ok(hub)
     }
 
-    fn add_objects<'o>(
+    fn apply_link_and_route_config_in_netns<'o>(
         &mut self,
         mut objects: impl Iterator<Item = &'o NetnsConfigObject> + Send,
     ) -> Result<()> {

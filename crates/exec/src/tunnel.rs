@@ -32,11 +32,14 @@ impl Executor<'_> {
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
         match step {
             TunnelStep::Add(new) => self.add_tunnel(new).map(|()| true),
-            TunnelStep::Mark { name, alias } => {
-                new_link::set_or_clear_owner_mark(self.host, name, alias, new_link::MarkChange::Set)
-                    .or_fail_with(|| format!("cannot mark `{name}`"))
-                    .map(|()| true)
-            }
+            TunnelStep::Mark { name, alias } => new_link::set_or_clear_owner_alias_and_group(
+                self.host,
+                name,
+                alias,
+                new_link::MarkChange::Set,
+            )
+            .or_fail_with(|| format!("cannot mark `{name}`"))
+            .map(|()| true),
             TunnelStep::Del { name, mark, group } => {
                 self.delete_tunnel_if_owned(name, mark.as_deref(), *group)
             }
@@ -56,7 +59,7 @@ impl Executor<'_> {
                 self.rename_tunnel(&before.name, identity).map(|()| true)
             }
             TunnelStep::BridgeMtu { name, bridge, mtu, before } => {
-                self.adjust_bridge_mtu(bridge, name, *mtu, *before)
+                self.change_bridge_mtu_for_tunnel(bridge, name, *mtu, *before)
             }
             TunnelStep::AddRoute { name, to: destination } => {
                 self.add_tunnel_route(name, *destination)
@@ -164,7 +167,7 @@ impl Executor<'_> {
     ///
     /// Does nothing if its MTU is no longer `old_mtu`, because someone else has set it since. When
     /// raising the MTU, stops at the lowest MTU of the other ports.
-    fn adjust_bridge_mtu(
+    fn change_bridge_mtu_for_tunnel(
         &mut self,
         bridge_name: &IfName,
         tunnel: &IfName,

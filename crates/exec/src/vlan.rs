@@ -16,7 +16,7 @@ use netpipe_sys::{fdb, link};
 
 impl Executor<'_> {
     /// The kernel lists only all ports' VLANs at once, so consecutive steps share one list.
-    fn take_port_vlans(&mut self, index: u32) -> KernelResult<PortVlans> {
+    fn take_port_vlans_from_cached_dump(&mut self, index: u32) -> KernelResult<PortVlans> {
         if !self.unchanged_port_vlans.contains_key(&index) {
             let ports = bridge_vlan::list(self.host)?.into_iter();
             self.unchanged_port_vlans = ports.map(|port| (port.index, port.vlans)).collect();
@@ -34,10 +34,11 @@ impl Executor<'_> {
                 self.cached_ifindex(NetnsSide::Host, port)?.and_then(|index| {
                     let is_bridge = *is_bridge_itself;
                     let port_index = VlanMemberIndex { index, is_bridge };
-                    if self.has_created_link(port) {
-                        return overwrite_port_vlans(self.host, port_index, desired).map(|()| true);
+                    if self.would_rollback_delete_host_link(port) {
+                        return set_new_port_vlans_without_reading(self.host, port_index, desired)
+                            .map(|()| true);
                     }
-                    let before = self.take_port_vlans(index)?;
+                    let before = self.take_port_vlans_from_cached_dump(index)?;
                     set_port_vlans(self.host, port_index, &before, desired)
                 })
             }
@@ -61,7 +62,7 @@ impl Executor<'_> {
 }
 
 /// Gives a new port exactly `desired`, without reading what it has. A rollback deletes the port.
-fn overwrite_port_vlans(
+fn set_new_port_vlans_without_reading(
     netlink: &mut NetlinkSocket,
     port_index: VlanMemberIndex,
     desired: &PortVlans,

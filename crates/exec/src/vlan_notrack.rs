@@ -40,7 +40,7 @@ pub struct DeferredNotrackUpdate {
 }
 
 /// Lets the changes of many ports share one update, which reads all links of the host.
-pub fn defer_updates() -> DeferredNotrackUpdate {
+pub fn defer_notrack_updates_until_drop() -> DeferredNotrackUpdate {
     DeferredNotrackUpdate {
         outer_state: DEFERRED.replace(Some(false)),
         _stays_on_thread: PhantomData,
@@ -98,7 +98,7 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     let Some(current) = &snapshot.table else {
         return build_notrack_table(&snapshot.bridges).is_some() && is_bridge_notrack_supported();
     };
-    let is_live = |element: &SetElement| names_existing_link(element, snapshot);
+    let is_live = |element: &SetElement| set_element_names_existing_link(element, snapshot);
     let Some(desired) = build_notrack_table(&snapshot.bridges) else {
         return current.elements.iter().any(is_live);
     };
@@ -112,7 +112,10 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     }
 }
 
-fn names_existing_link(element: &SetElement, snapshot: &VlanBridgeNotrackSnapshot) -> bool {
+fn set_element_names_existing_link(
+    element: &SetElement,
+    snapshot: &VlanBridgeNotrackSnapshot,
+) -> bool {
     let [NftValue::Link(name)] = &element.key[..] else {
         return false;
     };
@@ -129,13 +132,17 @@ fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> KernelResult
         (None, None) => return Ok(TableUpdate::AlreadyUpToDate),
         (None, Some(desired)) => desired.create_or_replace()?,
         (Some(_), None) => {
-            NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE)?;
+            NftTable::delete_table_of_family(NftFamily::Bridge, NOTRACK_TABLE)?;
         }
         (Some(current), Some(desired)) => match current.diff_against_desired(&desired) {
             None => return Ok(TableUpdate::AlreadyUpToDate),
             Some(NftTableDiff::Definition) => desired.create_or_replace()?,
             Some(NftTableDiff::Elements(edit)) => {
-                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)?;
+                edit.commit_set_element_changes(
+                    NftFamily::Bridge,
+                    NOTRACK_TABLE,
+                    AgentRecheck::Skip,
+                )?;
             }
         },
     }

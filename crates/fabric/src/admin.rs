@@ -68,7 +68,7 @@ pub(super) fn store_client_config_as_manager(
     etcd: Option<&SharedStoreConfig>,
 ) -> Result<SharedStoreConfig> {
     match etcd.filter(|_| membership.etcd.is_some()) {
-        Some(remote) => membership.complete_etcd_credentials(state_dir, remote.clone()),
+        Some(remote) => membership.fill_in_fabric_etcd_credentials(state_dir, remote.clone()),
         None => membership.shared_store_config(state_dir, FabricFileName::ManagerCertificate),
     }
 }
@@ -77,26 +77,28 @@ fn key_permission(kind: Type, key: Vec<u8>) -> Permission {
     Permission { perm_type: kind.into(), key, range_end: Vec::new() }
 }
 
-fn prefix_permission(kind: Type, prefix: Vec<u8>) -> Permission {
+fn build_etcd_key_prefix_permission(kind: Type, prefix: Vec<u8>) -> Permission {
     Permission { perm_type: kind.into(), range_end: prefix_range_end(&prefix), key: prefix }
 }
 
 /// Every host reads all records, and writes the shared ones.
-fn list_shared_permissions() -> Vec<Permission> {
+fn list_etcd_permissions_of_all_hosts() -> Vec<Permission> {
     let shared = [
         keys::all_addresses_prefix(),
         keys::networks_prefix(),
         service_announcement::SERVICES_KEY_PREFIX.into(),
     ];
-    let mut permissions = vec![prefix_permission(Type::Read, keys::root_prefix())];
-    permissions.extend(shared.map(|prefix| prefix_permission(Type::Readwrite, prefix)));
+    let mut permissions = vec![build_etcd_key_prefix_permission(Type::Read, keys::root_prefix())];
+    permissions
+        .extend(shared.map(|prefix| build_etcd_key_prefix_permission(Type::Readwrite, prefix)));
     permissions
 }
 
-fn list_own_permissions(host: &str) -> Vec<Permission> {
+fn list_host_specific_write_permissions(host: &str) -> Vec<Permission> {
     let (singles, prefixes) = keys::keys_writable_by_host(host);
     let singles = singles.map(|key| key_permission(Type::Write, key));
-    let prefixes = prefixes.into_iter().map(|prefix| prefix_permission(Type::Write, prefix));
+    let prefixes =
+        prefixes.into_iter().map(|prefix| build_etcd_key_prefix_permission(Type::Write, prefix));
     prefixes.chain(singles).collect()
 }
 
@@ -108,7 +110,7 @@ impl FabricAdminClient {
         // Each writing transaction also puts a marker key, so that its outcome can be looked up if
         // the response is lost. The marker `@managers` belongs to no host, so administrative writes
         // do not count as any host's writes.
-        let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
+        let kv = kv.with_txn_commit_marker_key(keys::host_last_write_key("@managers"));
         Ok(Self { kv, runs_own_store, renewed_roles: BTreeSet::new() })
     }
 
@@ -165,7 +167,11 @@ impl FabricAdminClient {
         update_record_with_cas(&self.kv, key, change)
     }
 
-    fn add_role(&self, name: &str, permissions: Vec<Permission>) -> Result<()> {
+    fn create_etcd_role_with_permissions(
+        &self,
+        name: &str,
+        permissions: Vec<Permission>,
+    ) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
 
@@ -200,7 +206,10 @@ impl FabricAdminClient {
 
     /// Grants the prefixes that the release which admitted a host did not know. Checks each role
     /// once per connection, and never creates one, because its host may be being removed.
-    pub(super) fn renew_permissions(&mut self, hosts: &FabricHosts) -> Result<()> {
+    pub(super) fn grant_missing_permissions_to_host_roles(
+        &mut self,
+        hosts: &FabricHosts,
+    ) -> Result<()> {
         if !self.runs_own_store {
             return Ok(());
         }
@@ -212,8 +221,8 @@ impl FabricAdminClient {
                 continue;
             }
             let permissions = match host {
-                Some(name) => list_own_permissions(name),
-                None => list_shared_permissions(),
+                Some(name) => list_host_specific_write_permissions(name),
+                None => list_etcd_permissions_of_all_hosts(),
             };
             if self.grant_missing_permissions(&role, permissions)? {
                 self.renewed_roles.insert(role);
@@ -241,8 +250,8 @@ impl FabricAdminClient {
 
     /// Enables authentication in a new store. Creates the root user, and the hosts' common role.
     pub(super) fn enable_auth(&self) -> Result<()> {
-        self.add_role(HOSTS_ROLE, list_shared_permissions())?;
-        self.add_role(STORE_ROOT_USER, Vec::new())?;
+        self.create_etcd_role_with_permissions(HOSTS_ROLE, list_etcd_permissions_of_all_hosts())?;
+        self.create_etcd_role_with_permissions(STORE_ROOT_USER, Vec::new())?;
         self.add_user(STORE_ROOT_USER, &[STORE_ROOT_USER])?;
         call_store_rpc!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
     }
@@ -255,7 +264,7 @@ impl FabricAdminClient {
         }
 
         let user = pki::store_user_name(key);
-        self.add_role(&user, list_own_permissions(host))?;
+        self.create_etcd_role_with_permissions(&user, list_host_specific_write_permissions(host))?;
         self.add_user(&user, &[HOSTS_ROLE, &user])?;
 
         // Recheck the node record to catch a concurrent removal. A removal deletes the node record
@@ -296,7 +305,7 @@ impl FabricAdminClient {
         // revoked.
         for key in removed.0.keys().filter(|key| holders.contains(key)) {
             let role = netpipe_store::local_member::revoked_key_marker_role_name(&key.to_string());
-            self.add_role(&role, Vec::new())?;
+            self.create_etcd_role_with_permissions(&role, Vec::new())?;
         }
         Ok(())
     }
@@ -306,7 +315,7 @@ impl FabricAdminClient {
     pub(super) fn delete_host_records(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
         let delete_once = || {
             self.kv.delete(&keys::running_agent_key(host))?;
-            registry.delete_host_records(host, &registry.records_of_stopped_host(host)?)
+            registry.delete_host_records(host, &registry.list_records_if_host_is_stopped(host)?)
         };
 
         for _ in 0..MAX_CAS_ATTEMPTS {

@@ -114,7 +114,7 @@ impl FabricAdminClient {
         // A host without a token creates the fabric, and is alone, or restores it, which no loop may
         // prevent: the routers then stay out of such a VLAN.
         let reject_loop = || match joining_host.token {
-            Some(_) => recorded_loops::check_join(
+            Some(_) => recorded_loops::reject_fabric_join_closing_loop(
                 &self.kv,
                 joining_host.name,
                 &request.vtep,
@@ -174,7 +174,7 @@ impl FabricAdminClient {
             // A host that restores the fabric has no token. It may have a lost host's address, and no
             // manager exists yet that could remove that host.
             if joining_host.token.is_some() {
-                reject_duplicate_address(&hosts, joining_host.name, vtep)?;
+                reject_duplicate_host_address(&hosts, joining_host.name, vtep)?;
             }
 
             let number = match existing_number {
@@ -189,7 +189,7 @@ impl FabricAdminClient {
             )]);
             txn.success.push(Op::put(keys::vtep_key(joining_host.name), encode(vtep)?));
             if existing_number.is_none() {
-                self.add_enrolment_to_txn(joining_host, number, &mut txn)?;
+                self.add_node_record_and_token_use_to_txn(joining_host, number, &mut txn)?;
             }
 
             if self.kv.txn(&txn)?.succeeded {
@@ -203,7 +203,7 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
-    fn add_enrolment_to_txn(
+    fn add_node_record_and_token_use_to_txn(
         &self,
         joining_host: &JoiningHost<'_>,
         number: u16,
@@ -265,7 +265,7 @@ impl FabricAdminClient {
         };
 
         // Deregister the host without revoking its key, so that it can try again.
-        self.deregister_host(joining_host.name, delete_records)?;
+        self.remove_host_allowing_rejoin(joining_host.name, delete_records)?;
 
         // Refund the token's use, which only a first registration has counted.
         if undo_log.is_new
@@ -325,7 +325,7 @@ fn find_rejoining_host_number(
         .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
     }
 
-    match (hosts.0.get(name), hosts.find_by_key_digest(key_digest)) {
+    match (hosts.0.get(name), hosts.find_host_by_public_key_digest(key_digest)) {
         (Some((node, _)), _) if node.key == key_digest => Ok(Some(node.number)),
         (Some((_, vtep)), _) => Err(Error::conflict(format!(
             "the fabric has another host with the name `{name}`, at {}",
@@ -345,7 +345,7 @@ fn find_rejoining_host_number(
 }
 
 /// Fails if another host has the same address, unless one of the two is behind NAT.
-pub(super) fn reject_duplicate_address(
+pub(super) fn reject_duplicate_host_address(
     hosts: &FabricHosts,
     name: &str,
     vtep: &VtepRecord,

@@ -62,7 +62,7 @@ fn certificate_digest(certificate: &str) -> Result<HexBytes32> {
 
 /// Returns the digest of the CA that this host trusts. The digest of a fabric's first CA is the
 /// fabric's ID.
-pub fn read_trusted_digest(state_dir: &Path) -> Result<HexBytes32> {
+pub fn read_trusted_ca_digest(state_dir: &Path) -> Result<HexBytes32> {
     certificate_digest(&FabricFileName::Ca.read(state_dir)?)
 }
 
@@ -108,14 +108,14 @@ impl FabricCa {
     }
 
     /// Reads this host's copy of the CA, after finishing any installation that was interrupted.
-    pub fn recover_and_read(state_dir: &Path) -> Result<Self> {
-        LockedCaFiles::lock_and_recover(state_dir)?.read()
+    pub fn finish_pending_install_and_read_ca(state_dir: &Path) -> Result<Self> {
+        LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?.read()
     }
 
     /// Installs this CA on the host. A host that is in the fabric and gets the CA's key also
     /// reissues its own certificates.
     pub fn install(&self, state_dir: &Path) -> Result<()> {
-        LockedCaFiles::lock_and_recover(state_dir)?.install(self, None)
+        LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?.install(self, None)
     }
 
     pub fn digest(&self) -> Result<HexBytes32> {
@@ -171,14 +171,14 @@ pub(super) struct LockedCaFiles<'d> {
 
 impl<'d> LockedCaFiles<'d> {
     /// Locks the CA files, and finishes any installation that was interrupted.
-    pub fn lock_and_recover(state_dir: &'d Path) -> Result<Self> {
+    pub fn lock_ca_files_and_finish_install(state_dir: &'d Path) -> Result<Self> {
         let _lock = lock::acquire_exclusive(state_dir, "ca", "", &Interrupt::default())?;
         let files = Self { state_dir, _lock };
 
         if let Some((ca, certificate)) =
             FabricFileName::CaPending.read_json::<PendingCaInstall>(state_dir)?
         {
-            files.finish_install(&ca, certificate)?;
+            files.write_pending_ca_and_cert_files(&ca, certificate)?;
         }
         Ok(files)
     }
@@ -193,19 +193,23 @@ impl<'d> LockedCaFiles<'d> {
 
     /// Replaces the CA files, and the host's certificates as far as possible: a host with the CA's
     /// key reissues its own, and any other host gets `certificate`. After a crash, the next
-    /// [`LockedCaFiles::lock_and_recover`] finishes the job.
+    /// [`LockedCaFiles::lock_ca_files_and_finish_install`] finishes the job.
     pub fn install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
         // Validate the certificate and the key before anything is written.
         ca.digest()?;
         ca.signer()?;
 
         FabricFileName::CaPending.write(self.state_dir, encode(&(ca, &certificate))?)?;
-        self.finish_install(ca, certificate)
+        self.write_pending_ca_and_cert_files(ca, certificate)
     }
 
     /// Writes the files of a pending installation. The host's certificate comes last, because the
     /// agent and the controller reconnect when it changes.
-    fn finish_install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
+    fn write_pending_ca_and_cert_files(
+        &self,
+        ca: &FabricCa,
+        certificate: Option<String>,
+    ) -> Result<()> {
         let state_dir = self.state_dir;
         ca.history.write(state_dir)?;
         FabricFileName::Ca.write(state_dir, &ca.certificate)?;
@@ -322,11 +326,14 @@ mod tests {
 
         let mixed = FabricCa { key: old.key.clone(), ..new.clone() };
         assert!(mixed.install(state_dir).is_err());
-        assert_eq!(FabricCa::recover_and_read(state_dir).unwrap().certificate, old.certificate);
+        assert_eq!(
+            FabricCa::finish_pending_install_and_read_ca(state_dir).unwrap().certificate,
+            old.certificate
+        );
 
         let pending: PendingCaInstall = (new.clone(), None);
         FabricFileName::CaPending.write(state_dir, encode(&pending).unwrap()).unwrap();
-        let read = FabricCa::recover_and_read(state_dir).unwrap();
+        let read = FabricCa::finish_pending_install_and_read_ca(state_dir).unwrap();
         assert!(read.is_successor_of(old.digest().unwrap()));
         assert_eq!((read.certificate, read.key), (new.certificate, new.key));
         assert!(!FabricFileName::CaPending.path(state_dir).exists());

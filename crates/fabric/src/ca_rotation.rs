@@ -107,7 +107,7 @@ impl FabricAdminClient {
     ///
     /// `may_replace` allows the rotation. It is false while a store member awaits removal, because
     /// that member's host would not get the new key.
-    pub(super) fn reconcile_ca(
+    pub(super) fn record_key_holders_and_rotate_ca_if_due(
         &self,
         state_dir: &Path,
         manager_name: &str,
@@ -119,7 +119,7 @@ impl FabricAdminClient {
 
         // Lock the CA files before writing the record: the other managers request the new CA as
         // soon as they see the record, and must wait until it is installed.
-        let ca_files = LockedCaFiles::lock_and_recover(state_dir)?;
+        let ca_files = LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?;
         let local_ca = ca_files.read()?;
         if may_replace && should_rotate_now(&record, manager_name, &local_ca, hosts)? {
             self.replace_ca(&ca_files, &local_ca, manager_name, manager_keys, revision)?;
@@ -203,7 +203,8 @@ fn wait_for_rollout(
     running_hosts: &BTreeSet<String>,
     old_ca: HexBytes32,
 ) -> Result<Option<CaRotationOutcome>> {
-    let retry_timer = ctx.interrupt.retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
+    let retry_timer =
+        ctx.interrupt.new_interruptible_retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
     let mut latest_progress = None;
     while retry_timer.sleep_before_retry()? {
         // A failed read is no reason to give up, because the rotation closes connections to the

@@ -32,7 +32,7 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Takes the lock that marks this process as the controller. Returns `None` if another process
 /// holds it.
-pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
+pub(super) fn try_take_controller_pid_lock(state_dir: &Path) -> Result<Option<PidFileLock>> {
     lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
 }
 
@@ -112,7 +112,7 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
         {
             let started = Instant::now();
             match start(&state_dir) {
-                Ok(pid) => watch_and_reap(pid),
+                Ok(pid) => kill_controller_if_hung_and_reap(pid),
                 Err(error) => tracing::warn!("{error}"),
             }
 
@@ -122,12 +122,12 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
 
         // During a leave, the agent restarts in the same process, whose child the controller still is.
         if let Some(pid) = running_pid(&state_dir) {
-            watch_and_reap(pid);
+            kill_controller_if_hung_and_reap(pid);
         }
     });
 }
 
-fn watch_and_reap(pid: u32) {
+fn kill_controller_if_hung_and_reap(pid: u32) {
     if let Ok(pidfd) = watch::open_pidfd(pid) {
         watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
         wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);

@@ -24,7 +24,7 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{HexBytes32, escape_and_truncate};
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_store::{Kv as _, LocalKv};
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::lock::{self, FileLock};
@@ -86,7 +86,7 @@ impl UnderlayOptions {
 
     /// Builds the underlay settings that a new host keeps fixed: its WireGuard port, and whether
     /// its source address `local` was given with `--advertise`.
-    pub(super) fn choose_pinned_underlay(
+    pub(super) fn choose_fixed_underlay_settings(
         &self,
         host: &LockedLocalHost<'_>,
         fabric: &FabricRecord,
@@ -100,7 +100,7 @@ impl UnderlayOptions {
     }
 
     /// Saves `--advertise` and `--mtu` of a repeated `init` or `join` to the membership file.
-    pub(super) fn save_to_membership(
+    pub(super) fn save_address_and_mtu_to_membership(
         &self,
         state_dir: &Path,
         membership: &FabricMembership,
@@ -118,7 +118,7 @@ impl UnderlayOptions {
             )));
         }
 
-        let result = FabricMembership::update_file(state_dir, |stored| {
+        let result = FabricMembership::update_membership_file(state_dir, |stored| {
             // Also update `chosen`, the preferred address and MTU, to which the host returns
             // whenever it can.
             let (chosen_local, chosen_mtu) = &mut stored.chosen;
@@ -176,22 +176,22 @@ pub(super) struct LockedLocalHost<'o> {
 
 impl<'o> LockedLocalHost<'o> {
     /// Locks a host that is about to enter a fabric, after finishing any `leave` that was killed.
-    pub fn open_with_recovery(
+    pub fn lock_host_finishing_killed_leave(
         options: &'o HostGlobalOptions,
         interrupt: &Interrupt,
     ) -> Result<Self> {
-        let host = Self::open_without_recovery(options, interrupt)?;
+        let host = Self::lock_host_and_read_membership(options, interrupt)?;
         // A killed `netpipe fabric leave` may have deleted the membership, but not the fabric's
         // other files.
         if host.membership.is_none() && crate::leave::finish_interrupted_leave(&host)? {
-            host.delete_membership()?;
+            host.delete_membership_and_use_local_store()?;
         }
         Ok(host)
     }
 
     /// Locks the host and reads its membership, without finishing a `leave` that was killed. Fails
     /// without `CAP_NET_ADMIN`.
-    pub fn open_without_recovery(
+    pub fn lock_host_and_read_membership(
         options: &'o HostGlobalOptions,
         interrupt: &Interrupt,
     ) -> Result<Self> {
@@ -211,7 +211,9 @@ impl<'o> LockedLocalHost<'o> {
         // `netpipe kv serve` has imported its records and no `--kv` points to that server.
         if let Some(existing) = &membership {
             settings.host_name = Some(existing.name.clone());
-        } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
+        } else if settings.remote.is_none()
+            && is_embedded_store_taken_over_by_server(&settings.state_dir)
+        {
             return Err(Error::conflict("a member of `netpipe kv serve` has this host's records")
                 .with_hint(
                     "specify that store with --kv, or stop the member and run: netpipe kv \
@@ -239,7 +241,7 @@ impl<'o> LockedLocalHost<'o> {
         self.standalone_ctx.records.check_embedded_store_allowed()?;
         // Either `netpipe kv serve` has imported the records, or the host keeps a copy of its
         // records in a shared store.
-        if is_taken_over_by_member(self.state_dir())
+        if is_embedded_store_taken_over_by_server(self.state_dir())
             || self.standalone_ctx.records.open_local_copy().is_some()
         {
             return Ok(Vec::new());
@@ -285,7 +287,7 @@ impl<'o> LockedLocalHost<'o> {
 
     /// Plans what `netpipe setup` would do. Returns `None` if the host's settings name another
     /// state directory.
-    pub fn plan_setup(&self) -> Result<Option<SetupPlan>> {
+    pub fn plan_netpipe_setup_command(&self) -> Result<Option<SetupPlan>> {
         let root = settings_file::resolve_setup_root(self.options.custom_state_dir());
         let paths = SetupPaths::under_root(&root);
         let configured =
@@ -313,7 +315,7 @@ impl<'o> LockedLocalHost<'o> {
     }
 
     /// Switches this host to the fabric's store. After a failure,
-    /// [`LockedLocalHost::delete_membership`] undoes the switch.
+    /// [`LockedLocalHost::delete_membership_and_use_local_store`] undoes the switch.
     pub fn switch_to_fabric_store(
         &self,
         membership: &FabricMembership,
@@ -326,7 +328,7 @@ impl<'o> LockedLocalHost<'o> {
         // A repeated `init` or `join` already has a membership file.
         let mut return_to_etcd = None;
         if self.membership.is_none() {
-            return_to_etcd = ReturnToEtcd::delete_leftovers(self, membership)?;
+            return_to_etcd = ReturnToEtcd::delete_hosts_outdated_etcd_records(self, membership)?;
             membership.write(state_dir)?;
         }
         fault_injection::inject_if_due("the membership")?;
@@ -356,7 +358,7 @@ impl<'o> LockedLocalHost<'o> {
         if let Some(return_to_etcd) = return_to_etcd {
             return_to_etcd.finish(&ctx);
         }
-        converge_host_or_warn(&ctx);
+        reconcile_host_routers_or_warn(&ctx);
         warn_of_blocking_firewall_rules(&ctx);
 
         Ok(EnrolmentOutcome {
@@ -369,7 +371,7 @@ impl<'o> LockedLocalHost<'o> {
     }
 
     /// Removes the membership from this host, and switches back to the local store.
-    pub fn delete_membership(&self) -> Result<()> {
+    pub fn delete_membership_and_use_local_store(&self) -> Result<()> {
         let state_dir = self.state_dir();
         // `self.membership` dates from when the lock was taken, so look for a file that was written
         // since.
@@ -386,7 +388,7 @@ impl<'o> LockedLocalHost<'o> {
         // membership, because a killed command may have left the fabric's network namespace behind.
         if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.standalone_ctx)? {
             let ctx = self.standalone_ctx.to_uninterruptible();
-            converge_host_or_warn(&ctx);
+            reconcile_host_routers_or_warn(&ctx);
             for warning in ctx.take_warnings() {
                 self.standalone_ctx.warn(warning);
             }
@@ -399,7 +401,7 @@ impl<'o> LockedLocalHost<'o> {
     /// `remote_rollback` is the result of the caller's own undoing elsewhere, such as asking the
     /// manager to take back this host's admission.
     pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
-        match remote_rollback.and(self.delete_membership()) {
+        match remote_rollback.and(self.delete_membership_and_use_local_store()) {
             // Do not add the hint "nothing has changed" to an error that already says so.
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.with_hint("nothing has changed"),
@@ -435,10 +437,10 @@ fn install_and_start_agent(
 
 fn warn_of_blocking_firewall_rules(ctx: &Context) {
     firewall_check::warn_of_blocking_rules(ctx, |survey| {
-        survey.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
+        survey.collect_rules_blocking_fabric_hosts(mesh::read_fabric_hosts(ctx)?)?;
         let managed_networks = lookup::read_managed_networks(ctx)?;
         for name in managed_networks.networks.keys() {
-            netpipe_tenants::firewall_check::check_outbound_access(
+            netpipe_tenants::firewall_check::collect_outbound_firewall_blockers(
                 survey,
                 &managed_networks,
                 name,
@@ -477,7 +479,7 @@ pub(super) fn try_out_tunnels_and_build_vtep(
 fn require_free_ports(membership: &FabricMembership) -> Result<()> {
     let control_port = membership.fabric.control_port;
     let last_port = match membership.etcd {
-        None => membership.fabric.peer_port(),
+        None => membership.fabric.store_raft_peer_port(),
         Some(_) => control_port,
     };
     for port in control_port..=last_port {
@@ -538,7 +540,8 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
     // Wait longer on a voter, whose own store member may still be starting.
     let is_voter = base_ctx.membership.as_ref().is_some_and(|membership| membership.votes);
     let timeout = if is_voter { STORE_START_TIMEOUT } else { NON_VOTER_STORE_TIMEOUT };
-    let retry_timer = base_ctx.interrupt.retry_timer(timeout, Duration::from_millis(20));
+    let retry_timer =
+        base_ctx.interrupt.new_interruptible_retry_timer(timeout, Duration::from_millis(20));
 
     loop {
         let ctx = base_ctx.with_new_store_connection(base_ctx.interrupt.clone());
@@ -567,8 +570,8 @@ fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
         Some(membership) if is_unreachable && membership.etcd.is_none() && !membership.votes => {
             error.replace_hints(format!(
                 "open TCP ports {} and {} on the managers",
-                membership.fabric.client_port(),
-                membership.fabric.peer_port()
+                membership.fabric.store_client_port(),
+                membership.fabric.store_raft_peer_port()
             ))
         }
         _ => error,
@@ -577,7 +580,7 @@ fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
 
 /// Converges the host's routers and devices with its current store. Failures are only warnings,
 /// because the agent or `check --repair` fixes them later.
-pub(super) fn converge_host_or_warn(ctx: &Context) {
+pub(super) fn reconcile_host_routers_or_warn(ctx: &Context) {
     if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
         ctx.warn(format!("cannot update the host: {error}; see `netpipe check`"));
     }

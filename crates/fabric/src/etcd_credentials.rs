@@ -87,7 +87,7 @@ impl EtcdCredentials {
     /// unset, and returns the settings.
     pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
         self.write_files(state_dir)?;
-        self.remove_unset_files(state_dir)?;
+        self.delete_files_of_unset_credentials(state_dir)?;
         Ok(self.etcd)
     }
 
@@ -95,10 +95,10 @@ impl EtcdCredentials {
     /// whose password is missing, so the controller still starts after a crash in between.
     pub fn install(&self, state_dir: &Path, options: &HostGlobalOptions) -> Result<()> {
         self.write_files(state_dir)?;
-        FabricMembership::update_file(state_dir, |stored| {
+        FabricMembership::update_membership_file(state_dir, |stored| {
             self.record_in_membership(stored, options);
         })?;
-        self.remove_unset_files(state_dir)
+        self.delete_files_of_unset_credentials(state_dir)
     }
 
     /// Names these credentials in `membership`, and lets them overrule any others that the host's
@@ -108,7 +108,7 @@ impl EtcdCredentials {
         membership: &mut FabricMembership,
         options: &HostGlobalOptions,
     ) {
-        membership.set_etcd(self.etcd.clone());
+        membership.set_etcd_and_remember_old_urls(self.etcd.clone());
         membership.replaced_credentials.clear();
 
         let saved_options = options.read_settings_file().map(|file| file.options);
@@ -126,14 +126,17 @@ impl EtcdCredentials {
     }
 
     /// Saves the credentials in `staging_dir`, and reads the fabric's record with them.
-    pub fn stage_and_read_fabric(&self, staging_dir: &Path) -> Result<Option<FabricRecord>> {
+    pub fn stage_credentials_and_read_fabric_record(
+        &self,
+        staging_dir: &Path,
+    ) -> Result<Option<FabricRecord>> {
         let etcd = self.clone().save(staging_dir)?;
         let kv = etcd.store_config(staging_dir)?.connect("", None)?;
         fabric::read_fabric_record(&*kv)
     }
 
     #[must_use]
-    pub fn with_location_of(mut self, etcd: &ExternalEtcdConfig) -> Self {
+    pub fn with_urls_and_prefix_of(mut self, etcd: &ExternalEtcdConfig) -> Self {
         self.etcd.urls.clone_from(&etcd.urls);
         self.etcd.prefix.clone_from(&etcd.prefix);
         self
@@ -142,15 +145,15 @@ impl EtcdCredentials {
     /// Takes the URLs of `etcd` if these credentials have no others, so that the fabric keeps the
     /// members that a command has left out.
     #[must_use]
-    pub fn with_omitted_urls_of(self, etcd: &ExternalEtcdConfig) -> Self {
+    pub fn with_full_url_list_if_subset(self, etcd: &ExternalEtcdConfig) -> Self {
         if self.etcd.list_urls().is_subset(&etcd.list_urls()) {
-            return self.with_location_of(etcd);
+            return self.with_urls_and_prefix_of(etcd);
         }
         self
     }
 
     /// Returns whether `successor` would get in plain text what these credentials send encrypted.
-    pub fn loses_tls_at(&self, successor: &ExternalEtcdConfig) -> bool {
+    pub fn would_successor_etcd_drop_tls(&self, successor: &ExternalEtcdConfig) -> bool {
         let has_plain_url =
             |etcd: &ExternalEtcdConfig| etcd.list_urls().iter().any(|url| url.starts_with("http:"));
         has_plain_url(successor) && !has_plain_url(&self.etcd)
@@ -180,7 +183,7 @@ impl EtcdCredentials {
         Ok(())
     }
 
-    fn remove_unset_files(&self, state_dir: &Path) -> Result<()> {
+    fn delete_files_of_unset_credentials(&self, state_dir: &Path) -> Result<()> {
         for (file, text) in self.list_files() {
             if text.is_none() {
                 file.remove(state_dir)?;
@@ -191,14 +194,14 @@ impl EtcdCredentials {
 
     /// Fails if the etcd of these credentials still has the fabric, and `successor` is another one.
     /// The hosts that can use it would never look for the successor.
-    pub fn require_down_if_replaced(
+    pub fn require_old_etcd_down_if_replaced(
         &self,
         successor: &ExternalEtcdConfig,
         fabric: &FabricRecord,
         state_dir: &Path,
     ) -> Result<()> {
         if self.etcd.list_urls().is_disjoint(&successor.list_urls())
-            && self.try_out(state_dir, fabric).unwrap_or(false)
+            && self.test_credentials_reach_fabric_store(state_dir, fabric).unwrap_or(false)
         {
             return Err(Error::conflict(format!(
                 "the fabric's etcd still works at {}",
@@ -209,27 +212,31 @@ impl EtcdCredentials {
         Ok(())
     }
 
-    fn try_out(&self, state_dir: &Path, fabric: &FabricRecord) -> Result<bool> {
+    fn test_credentials_reach_fabric_store(
+        &self,
+        state_dir: &Path,
+        fabric: &FabricRecord,
+    ) -> Result<bool> {
         // The controller ignores hidden files, and a command may try credentials at the same time.
         let name = format!(".trial-{}", std::process::id());
         let directory = membership::fabric_dir_path(state_dir).join(name);
         membership::remove_dir_with_retries(&directory)?;
         std::fs::create_dir(&directory).or_file_error("create", &directory)?;
 
-        let stored = self.stage_and_read_fabric(&directory);
+        let stored = self.stage_credentials_and_read_fabric_record(&directory);
         membership::remove_dir_with_retries(&directory)?;
-        Ok(is_current_store(stored?.as_ref(), fabric))
+        Ok(is_same_fabric_and_not_superseded(stored?.as_ref(), fabric))
     }
 }
 
 /// Returns whether a store with the record `stored` is that of `fabric`, and not one that a restore
 /// has replaced.
-fn is_current_store(stored: Option<&FabricRecord>, fabric: &FabricRecord) -> bool {
+fn is_same_fabric_and_not_superseded(stored: Option<&FabricRecord>, fabric: &FabricRecord) -> bool {
     stored.is_some_and(|stored| stored.id == fabric.id && stored.epoch() >= fabric.epoch())
 }
 
 /// Returns whether the command itself names credentials, rather than the host's settings.
-pub fn names_credentials(options: &HostGlobalOptions) -> bool {
+pub fn command_line_specifies_credentials(options: &HostGlobalOptions) -> bool {
     let named = &options.remote;
     let files = [&named.kv_cacert, &named.kv_cert, &named.kv_password_file];
     named.kv_user.is_some() || files.iter().any(|path| path.is_some())
@@ -237,7 +244,10 @@ pub fn names_credentials(options: &HostGlobalOptions) -> bool {
 
 /// Makes the URLs and credentials that the command names the fabric's, if they are new and lead to
 /// its records. Those in the settings alone stay this host's own.
-pub fn adopt_named_credentials(state_dir: &Path, options: &HostGlobalOptions) -> Result<()> {
+pub fn adopt_command_line_etcd_credentials(
+    state_dir: &Path,
+    options: &HostGlobalOptions,
+) -> Result<()> {
     let membership = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
     let Some(etcd) = &membership.etcd else {
         return Ok(());
@@ -248,8 +258,8 @@ pub fn adopt_named_credentials(state_dir: &Path, options: &HostGlobalOptions) ->
         return Ok(());
     };
     let saved = etcd.store_config(state_dir)?;
-    let has_new_credentials =
-        names_credentials(options) && remote.hash_credentials() != saved.hash_credentials();
+    let has_new_credentials = command_line_specifies_credentials(options)
+        && remote.hash_credentials() != saved.hash_credentials();
     let has_moved = !options.remote.kv.is_empty() && !remote.is_same_store(&saved);
     if !has_new_credentials && !has_moved {
         return Ok(());
@@ -257,13 +267,17 @@ pub fn adopt_named_credentials(state_dir: &Path, options: &HostGlobalOptions) ->
 
     let mut credentials = EtcdCredentials::from_store_config(&remote)?;
     if !has_moved {
-        credentials = credentials.with_location_of(etcd);
+        credentials = credentials.with_urls_and_prefix_of(etcd);
     }
     if credentials.etcd.prefix == etcd.prefix
-        && credentials.try_out(state_dir, &membership.fabric)?
+        && credentials.test_credentials_reach_fabric_store(state_dir, &membership.fabric)?
     {
         let former = EtcdCredentials::from_store_config(&saved)?;
-        former.require_down_if_replaced(&credentials.etcd, &membership.fabric, state_dir)?;
+        former.require_old_etcd_down_if_replaced(
+            &credentials.etcd,
+            &membership.fabric,
+            state_dir,
+        )?;
         credentials.install(state_dir, options)?;
     }
     Ok(())
@@ -286,18 +300,21 @@ pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
 
     let login = remote.connect(&membership.name, Some(ELECTION_TIMEOUT));
     let login_error = match login.and_then(|kv| fabric::read_fabric_record(&*kv)) {
-        Ok(stored) if is_current_store(stored.as_ref(), &membership.fabric) => return Ok(()),
+        Ok(stored) if is_same_fabric_and_not_superseded(stored.as_ref(), &membership.fabric) => {
+            return Ok(());
+        }
         Ok(_) => Error::failed("the etcd lacks the fabric's current records"),
         Err(error) => error,
     };
 
     let fetch_and_install = |manager| {
-        let mut credentials = fetch_credentials(state_dir, manager)?;
+        let mut credentials = fetch_etcd_credentials_from_manager(state_dir, manager)?;
         credentials.etcd.prefix.clone_from(&etcd.prefix);
         let current = EtcdCredentials::from_store_config(remote);
         let is_new = credentials.etcd.urls != etcd.urls
             || !current.is_ok_and(|current| current.has_same_secrets(&credentials));
-        let is_usable = is_new && credentials.try_out(state_dir, &membership.fabric)?;
+        let is_usable = is_new
+            && credentials.test_credentials_reach_fabric_store(state_dir, &membership.fabric)?;
         if is_usable {
             credentials.install(state_dir, options)?;
         }
@@ -320,11 +337,14 @@ pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
 
 /// Asks one manager for its credentials. Fails if it was removed, because its certificate stays
 /// valid until the CA is replaced.
-fn fetch_credentials(state_dir: &Path, manager: SocketAddr) -> Result<EtcdCredentials> {
+fn fetch_etcd_credentials_from_manager(
+    state_dir: &Path,
+    manager: SocketAddr,
+) -> Result<EtcdCredentials> {
     let (channel, credentials) = protocol::call_first_reachable_manager(
         &[manager],
         &protocol::read_tls_identity(state_dir)?,
-        ca::read_trusted_digest(state_dir)?,
+        ca::read_trusted_ca_digest(state_dir)?,
         &ControlRequest::EtcdCredentials,
     )?;
 

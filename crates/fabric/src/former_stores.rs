@@ -8,19 +8,23 @@ use crate::enrolment::LockedLocalHost;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::FabricMembership;
-use netpipe_host::record_transfer::departure::{Absence, Departure, DeparturesFile, HostInStore};
+use netpipe_host::record_transfer::departure::{Absence, Departure, FormerStoresFile, HostInStore};
 use netpipe_host::record_transfer::import::ImportUndoLog;
-use netpipe_host::record_transfer::late_changes::{LateChanges, read_store_revision};
-use netpipe_host::record_transfer::leftovers::{EarlierDeparture, Leftovers, put_departure_marker};
+use netpipe_host::record_transfer::late_changes::{
+    RecordChangesDuringStoreMove, read_store_revision,
+};
+use netpipe_host::record_transfer::leftovers::{
+    EvidenceOfLeavingStoreEarlier, Leftovers, put_departure_marker,
+};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_store::local::STORE_FILE_NAME;
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_store::{Kv, LocalKv};
 
 /// A new host's return to an etcd that it has left earlier.
 pub struct ReturnToEtcd {
-    departure: EarlierDeparture,
+    departure: EvidenceOfLeavingStoreEarlier,
     kv: Box<dyn Kv>,
     leftovers: Leftovers,
     imported: KeyValueMap,
@@ -29,7 +33,7 @@ pub struct ReturnToEtcd {
 impl ReturnToEtcd {
     /// Deletes the host's outdated records, after its admission has imported the current ones.
     /// Returns `None` if the host has not left that etcd.
-    pub fn delete_leftovers(
+    pub fn delete_hosts_outdated_etcd_records(
         host: &LockedLocalHost<'_>,
         membership: &FabricMembership,
     ) -> Result<Option<Self>> {
@@ -38,7 +42,9 @@ impl ReturnToEtcd {
             return Ok(None);
         }
         // Such a host keeps its records in the etcd already, and has imported none.
-        if is_taken_over_by_member(&ctx.state_dir) || ctx.records.open_local_copy().is_some() {
+        if is_embedded_store_taken_over_by_server(&ctx.state_dir)
+            || ctx.records.open_local_copy().is_some()
+        {
             return Ok(None);
         }
 
@@ -48,7 +54,8 @@ impl ReturnToEtcd {
         let kv = remote.connect("@managers", None)?;
         let store = HostInStore::new(&membership.name, Some(&remote));
         let may_have_other_urls = false;
-        let departure = EarlierDeparture::find(ctx, &store, &*kv, may_have_other_urls)?;
+        let departure =
+            EvidenceOfLeavingStoreEarlier::find(ctx, &store, &*kv, may_have_other_urls)?;
         let node = kv.get(&keys::node_enrolment_key(&membership.name))?;
         let (Some(departure), Some(node)) = (departure, node) else {
             return Ok(None);
@@ -81,7 +88,7 @@ pub fn import_late_changes(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<
     }
 
     let kv = ctx.records.kv()?;
-    let changes = LateChanges {
+    let changes = RecordChangesDuringStoreMove {
         host: &ctx.host,
         before,
         after: &after,
@@ -97,10 +104,10 @@ pub fn remember_departure_from_etcd(
     records: &KeyValueMap,
 ) -> Result<()> {
     let name = &host.standalone_ctx.host;
-    let mut departures = DeparturesFile::read(host.state_dir())?;
+    let mut departures = FormerStoresFile::read(host.state_dir())?;
     departures.remove(&HostInStore::new(name, None));
     if let Some(etcd) = host.membership.as_ref().and_then(|membership| membership.etcd.as_ref()) {
-        let store = HostInStore::new(name, Some(&etcd.to_location()?));
+        let store = HostInStore::new(name, Some(&etcd.to_store_config_without_credentials()?));
         let mut departure = Departure::new(store, records);
         // What the host deletes after leaving is only its own copy of the fabric's records.
         departure.update_absences(|_, _| Some(Absence::LeftBehind));
@@ -110,9 +117,11 @@ pub fn remember_departure_from_etcd(
 }
 
 /// Marks the embedded store's records, which date from before the join, as outdated.
-pub fn mark_embedded_store_as_left(host: &LockedLocalHost<'_>) -> Result<()> {
+pub fn mark_embedded_store_records_outdated(host: &LockedLocalHost<'_>) -> Result<()> {
     let state_dir = host.state_dir();
-    if !state_dir.join(STORE_FILE_NAME).exists() || is_taken_over_by_member(state_dir) {
+    if !state_dir.join(STORE_FILE_NAME).exists()
+        || is_embedded_store_taken_over_by_server(state_dir)
+    {
         return Ok(());
     }
     put_departure_marker(&host.standalone_ctx, &LocalKv::open(state_dir)?).map(drop)

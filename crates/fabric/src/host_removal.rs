@@ -44,16 +44,18 @@ impl FabricAdminClient {
         if let Some(node) =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?
         {
-            self.kv.txn(&Txn::unconditional(self.save_ca_owner_and_plan_removal(host, &node)?))?;
+            self.kv.txn(&Txn::unconditional(
+                self.record_ca_key_holder_and_plan_removal(host, &node)?,
+            ))?;
             fault_injection::inject_if_due("the record of the removal")?;
         }
 
-        self.deregister_host(host, delete_records)
+        self.remove_host_allowing_rejoin(host, delete_records)
     }
 
     /// Removes a host like `remove_host`, but writes no removal record, so the host may join again
     /// with the same key.
-    pub(super) fn deregister_host(
+    pub(super) fn remove_host_allowing_rejoin(
         &self,
         host: &str,
         delete_records: impl FnOnce(&Registry<'_>) -> Result<()>,
@@ -65,7 +67,7 @@ impl FabricAdminClient {
         }
         fault_injection::inject_if_due("the revocation")?;
 
-        delete_records(&self.hostless_registry())?;
+        delete_records(&self.registry_with_empty_host_name())?;
         let ops =
             [keys::node_enrolment_key(host), keys::vtep_key(host), keys::drained_host_key(host)]
                 .map(Op::delete);
@@ -79,14 +81,18 @@ impl FabricAdminClient {
         Ok(node.is_some())
     }
 
-    fn hostless_registry(&self) -> Registry<'_> {
+    fn registry_with_empty_host_name(&self) -> Registry<'_> {
         Registry::new(&self.kv, "")
     }
 
     /// Prepares a host's removal. If the host is a manager, first records that it holds the CA's
     /// key. Returns the store operations that write its removal record and prune old removal
     /// records.
-    fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
+    fn record_ca_key_holder_and_plan_removal(
+        &self,
+        host: &str,
+        node: &NodeRecord,
+    ) -> Result<Vec<Op>> {
         if node.manager {
             self.update_ca_record(|record| {
                 record.holders.insert(node.key);
@@ -106,7 +112,7 @@ impl FabricAdminClient {
         // The list of removed hosts has a size limit, so delete some of the oldest entries beyond
         // it.
         let excess_keys = RemovedHosts::read(&self.kv)?
-            .evict_oldest()
+            .drop_oldest_host_removals_over_limit()
             .into_iter()
             .take(MAX_PRUNED_REMOVAL_RECORDS);
         let prune_ops = excess_keys.map(|key| Op::delete(keys::removed_host_key(key)));
@@ -127,7 +133,7 @@ impl FabricAdminClient {
         let agents = host::list_running_agents(&self.kv)?;
 
         match self.remove_host(host, |registry| {
-            registry.announce_departure(host)?;
+            registry.record_addresses_of_departing_host(host)?;
             registry.delete_host_records(host, host_records)
         }) {
             // A conflict means that the host's agent has started in the meantime.
@@ -148,7 +154,7 @@ impl FabricAdminClient {
     /// addresses are freed. Returns the hosts that do not drop them yet, because their agents are
     /// stopped.
     pub fn force_remove_host(&self, ctx: &Context, host: &str) -> Result<Vec<String>> {
-        self.wait_for_quorum_without(ctx, host)?;
+        self.require_quorum_without_host(ctx, host)?;
 
         // Read the running agents first, because agents restart when a voter is removed.
         let hosts = self.read_hosts()?;
@@ -156,7 +162,8 @@ impl FabricAdminClient {
 
         self.retry_while_unreachable(ctx, |admin| {
             // The host's records are deleted last, below, after its removal has been published.
-            admin.remove_host(host, |registry| registry.announce_departure(host))?;
+            admin
+                .remove_host(host, |registry| registry.record_addresses_of_departing_host(host))?;
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
             // Revoke the agent's lease, which also deletes the host's announced services.
@@ -166,14 +173,14 @@ impl FabricAdminClient {
                     Err(error) => return Err(error.into()),
                 }
             }
-            admin.delete_host_records(&admin.hostless_registry(), host)
+            admin.delete_host_records(&admin.registry_with_empty_host_name(), host)
         })?;
         Ok(remaining_hosts_without_agent(hosts, &agents, host))
     }
 
     /// If `host` is a voter, fails unless the other voters have a quorum to remove it without its
     /// help. Retries briefly, because an earlier removal may still be changing the voters.
-    fn wait_for_quorum_without(&self, ctx: &Context, host: &str) -> Result<()> {
+    fn require_quorum_without_host(&self, ctx: &Context, host: &str) -> Result<()> {
         // With an external etcd, no host of the fabric is a voter.
         if !self.runs_own_store {
             return Ok(());
@@ -181,7 +188,8 @@ impl FabricAdminClient {
         let Some(membership) = &ctx.membership else {
             return Ok(());
         };
-        let retry_timer = ctx.interrupt.retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
+        let retry_timer =
+            ctx.interrupt.new_interruptible_retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
 
         loop {
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
@@ -202,7 +210,7 @@ impl FabricAdminClient {
             for (name, (_, endpoint)) in &voters {
                 // This host's own member is taken to respond, without a probe.
                 let responds = *name == membership.name
-                    || membership.probe_store_member(
+                    || membership.can_store_member_serve_read(
                         &ctx.state_dir,
                         FabricFileName::Certificate,
                         endpoint.address,
@@ -235,7 +243,7 @@ impl FabricAdminClient {
 
     /// Rotates the CA if a removed host named `host` may have the CA's key. Returns `None` if no
     /// rotation is needed.
-    pub fn rotate_ca_if_exposed_to(
+    pub fn rotate_ca_if_removed_host_has_key(
         &self,
         ctx: &Context,
         host: &str,
@@ -254,7 +262,8 @@ impl FabricAdminClient {
         ctx: &Context,
         work: impl Fn(&Self) -> Result<T>,
     ) -> Result<T> {
-        let retry_timer = ctx.interrupt.retry_timer(RETRY_TIMEOUT, RETRY_INTERVAL);
+        let retry_timer =
+            ctx.interrupt.new_interruptible_retry_timer(RETRY_TIMEOUT, RETRY_INTERVAL);
         let mut reconnected = None;
         loop {
             let result = work(reconnected.as_ref().unwrap_or(self));

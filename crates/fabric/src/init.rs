@@ -42,9 +42,14 @@ pub fn init(
     underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
-    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
+    let host = LockedLocalHost::lock_host_finishing_killed_leave(options, interrupt)?;
     if let Some(membership) = &host.membership {
-        return update_fabric(&host, membership, init_options, underlay_options);
+        return apply_repeated_init_to_existing_fabric(
+            &host,
+            membership,
+            init_options,
+            underlay_options,
+        );
     }
     if init_options.recover {
         return Err(crate::not_in_fabric_error());
@@ -53,21 +58,25 @@ pub fn init(
     create_fabric(&host, init_options, underlay_options)
 }
 
-fn update_fabric(
+fn apply_repeated_init_to_existing_fabric(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     init_options: FabricInitOptions,
     underlay_options: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
-    init_options.require_match_with_fabric(&membership.fabric, underlay_options)?;
+    init_options.require_options_fit_existing_fabric(&membership.fabric, underlay_options)?;
     let mut switch = None;
     if init_options.recover {
         crate::recover::recover_as_sole_voter(host, membership)?;
     } else if let Some(transport) = init_options.transport {
-        join::require_same_store(host, membership)?;
+        join::require_configured_store_is_fabrics(host, membership)?;
         join::reject_new_name_or_taken_address(host, membership, underlay_options)?;
-        switch =
-            transport_switch::record_transport(host, membership, transport, init_options.port)?;
+        switch = transport_switch::probe_and_save_new_fabric_transport(
+            host,
+            membership,
+            transport,
+            init_options.port,
+        )?;
     }
 
     let membership =
@@ -75,7 +84,7 @@ fn update_fabric(
     let mut outcome =
         join::apply_options_and_finish_enrolment(host, &membership, underlay_options)?;
     if let Some(switch) = switch {
-        switch.wait_for_hosts(&outcome.ctx)?;
+        switch.wait_for_full_size_pings_to_hosts(&outcome.ctx)?;
         outcome.has_set_transport = true;
     }
     Ok(outcome)
@@ -88,10 +97,11 @@ fn create_fabric(
 ) -> Result<EnrolmentOutcome> {
     let authority = CaSigner::generate()?;
     let local_records = host.read_local_records()?;
-    let (membership, etcd) = plan_membership(host, init_options, underlay_options, &authority)?;
+    let (membership, etcd) =
+        plan_first_host_membership(host, init_options, underlay_options, &authority)?;
     let (vtep, wireguard_key) =
         enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
-    let setup = host.plan_setup()?;
+    let setup = host.plan_netpipe_setup_command()?;
     let imported_count = enrolment::count_attachments_and_networks(&local_records);
     let host_key = host.load_or_generate_key()?;
     let joining_host = JoiningHost {
@@ -130,7 +140,7 @@ fn create_fabric(
         // Only an external etcd needs a rollback; the fabric's own store is deleted with the
         // member's files.
         let etcd_rollback = match created.filter(|_| membership.etcd.is_some()) {
-            Some(created) => created.delete_from_store(&joining_host),
+            Some(created) => created.undo_fabric_creation_in_store(&joining_host),
             None => Ok(()),
         };
         roll_back_init(host, &membership, error, etcd_rollback)
@@ -139,14 +149,14 @@ fn create_fabric(
 
 /// Builds the first host's membership. Also returns the credentials of the external etcd, if the
 /// host is configured to use one.
-fn plan_membership(
+fn plan_first_host_membership(
     host: &LockedLocalHost<'_>,
     init_options: FabricInitOptions,
     underlay_options: UnderlayOptions,
     authority: &CaSigner,
 ) -> Result<(FabricMembership, Option<EtcdCredentials>)> {
-    let (local, address) =
-        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
+    let (local, address) = underlay_options
+        .local_and_advertised_addresses(underlay::choose_default_underlay_address)?;
     // A shared store that the host is configured with becomes the fabric's external etcd.
     let shared_store = host.standalone_ctx.records.shared_store_config();
     let etcd = shared_store.map(EtcdCredentials::from_store_config).transpose()?;
@@ -158,7 +168,7 @@ fn plan_membership(
     let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
     let pinned_underlay = init_options
         .underlay_with_wireguard_port(underlay_options)
-        .choose_pinned_underlay(host, &fabric, local)?;
+        .choose_fixed_underlay_settings(host, &fabric, local)?;
     let membership = FabricMembership {
         fixed: pinned_underlay,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
@@ -220,7 +230,7 @@ impl FabricInitOptions {
 
     /// Fails if a repeated `init` names a port that cannot change, or combines a new transport with
     /// a change that its probe would not have tested.
-    fn require_match_with_fabric(
+    fn require_options_fit_existing_fabric(
         &self,
         fabric: &FabricRecord,
         underlay_options: UnderlayOptions,
@@ -230,7 +240,7 @@ impl FabricInitOptions {
         let has_other_port =
             new_transport.is_none() && self.port.is_some_and(|port| Some(port) != fabric.port);
         if has_other_port || self.control_port.is_some_and(|port| port != fabric.control_port) {
-            return Err(other_ports_error());
+            return Err(fabric_port_mismatch_error());
         }
 
         let changes_more =
@@ -248,7 +258,7 @@ impl FabricInitOptions {
     }
 }
 
-pub(super) fn other_ports_error() -> Error {
+pub(super) fn fabric_port_mismatch_error() -> Error {
     Error::conflict("this host is in a fabric with other ports")
         .with_hint("see `netpipe fabric status`; --port changes only together with --transport")
 }
@@ -262,7 +272,7 @@ struct CreatedFabric {
 
 impl CreatedFabric {
     /// Undoes the first host's admission, if it happened, and deletes the fabric's record.
-    fn delete_from_store(self, first_host: &JoiningHost<'_>) -> Result<()> {
+    fn undo_fabric_creation_in_store(self, first_host: &JoiningHost<'_>) -> Result<()> {
         if let Some(undo_log) = &self.admission {
             self.admin.roll_back_admission(first_host, undo_log)?;
         }
@@ -326,7 +336,7 @@ pub(super) fn start_or_open_store(
     // With an empty list of peers, the member creates a new store instead of joining one.
     let mut member = MemberProcess::start(state_dir, membership, &[], log)?;
     let retry_timer = (host.standalone_ctx.interrupt)
-        .retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
+        .new_interruptible_retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     loop {
         let connection = store_config.connect(&membership.name, Some(MEMBER_CONNECT_TIMEOUT));
         let MemberProcess(child) = &mut member;
@@ -370,7 +380,7 @@ fn bootstrap_store_with_first_host(
     created: &mut Option<CreatedFabric>,
 ) -> Result<()> {
     let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
-    let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
+    let if_no_fabric = Txn::when([Compare::key_missing_txn_guard(keys::fabric_settings_key())]);
     let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);
     if !admin.kv.txn(&if_no_fabric.then([put]))?.succeeded {
         return Err(Error::conflict("this store already has a fabric")

@@ -30,7 +30,7 @@ pub fn join(
     underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
-    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
+    let host = LockedLocalHost::lock_host_finishing_killed_leave(options, interrupt)?;
     let state_dir = host.state_dir();
     if let Some(membership) = &host.membership {
         update_managers_from_token(state_dir, membership, token)?;
@@ -69,7 +69,7 @@ pub fn join(
         build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
     let (vtep, wireguard_key) =
         enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
-    let setup = host.plan_setup()?;
+    let setup = host.plan_netpipe_setup_command()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
 
     // `is_admitted` tells the error handling below how far `enrol` got.
@@ -80,9 +80,15 @@ pub fn join(
         let response: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
         is_admitted = true;
 
-        save_admission(state_dir, &offer, response, wireguard_key, &mut membership)?;
+        save_certs_and_keys_from_join_reply(
+            state_dir,
+            &offer,
+            response,
+            wireguard_key,
+            &mut membership,
+        )?;
 
-        require_same_store(&host, &membership)?;
+        require_configured_store_is_fabrics(&host, &membership)?;
         host.switch_to_fabric_store(&membership, setup, imported_count, OutdatedAgentPolicy::Reject)
     };
 
@@ -110,7 +116,7 @@ pub fn join(
 
 /// Writes the certificates, keys and credentials of an admitted host, and completes `membership`
 /// with what the manager has assigned.
-fn save_admission(
+fn save_certs_and_keys_from_join_reply(
     state_dir: &Path,
     offer: &JoinOffer,
     response: JoinResponse,
@@ -137,7 +143,7 @@ fn update_managers_from_token(
     membership: &FabricMembership,
     token: &JoinToken,
 ) -> Result<()> {
-    if !membership_check::sync_ca_and_match_token(state_dir, token)? {
+    if !membership_check::sync_ca_and_check_token_is_for_fabric(state_dir, token)? {
         return Err(Error::conflict("this host is in another fabric")
             .with_hint("leave that fabric first: netpipe fabric leave"));
     }
@@ -172,7 +178,7 @@ fn update_managers_from_token(
     if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
         FabricFileName::Certificate.write(state_dir, &renewal.certificate)?;
     }
-    FabricMembership::update_file(state_dir, |stored| {
+    FabricMembership::update_membership_file(state_dir, |stored| {
         stored.adopt_newer_fabric_record(renewal.fabric);
     })?;
     Ok(())
@@ -214,7 +220,7 @@ fn build_membership_from_offer(
     Ok(FabricMembership {
         address,
         behind_nat,
-        fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
+        fixed: underlay_options.choose_fixed_underlay_settings(host, &offer.fabric, local)?,
         ..FabricMembership::new(offer.fabric.clone(), &host.standalone_ctx.host, local, mtu)
     })
 }
@@ -230,7 +236,7 @@ fn behind_nat_error(source: IpAddr, observed: IpAddr) -> Error {
 }
 
 /// Fails if the host is configured with a shared store that does not hold the `offered` fabric.
-/// Unlike `require_same_store`, this works before the host has the fabric's files.
+/// Unlike `require_configured_store_is_fabrics`, this works before the host has the fabric's files.
 fn require_configured_store_has_fabric(
     host: &LockedLocalHost<'_>,
     offered: &fabric::FabricRecord,
@@ -254,18 +260,18 @@ fn other_store_configured_error() -> Error {
 
 /// Fails if the host's settings name a different store than the fabric's files, because the
 /// settings would take precedence.
-pub(super) fn require_same_store(
+pub(super) fn require_configured_store_is_fabrics(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
 ) -> Result<()> {
     let fabric_store = match &membership.etcd {
-        Some(etcd) => etcd.to_location()?,
+        Some(etcd) => etcd.to_store_config_without_credentials()?,
         None => membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?,
     };
     let Some(configured) = host.standalone_ctx.records.shared_store_config() else {
         return Ok(());
     };
-    if !membership.replace_former_urls(configured.clone())?.is_same_store(&fabric_store) {
+    if !membership.substitute_current_etcd_urls(configured.clone())?.is_same_store(&fabric_store) {
         return Err(other_store_configured_error());
     }
     Ok(())
@@ -303,7 +309,7 @@ pub(super) fn reject_new_name_or_taken_address(
     };
 
     let new_vtep = fabric::VtepRecord { address, behind_nat: false, ..vtep.clone() };
-    crate::admission::reject_duplicate_address(&hosts, &membership.name, &new_vtep)
+    crate::admission::reject_duplicate_host_address(&hosts, &membership.name, &new_vtep)
 }
 
 /// Handles a repeated `init` or `join`: applies the given options, and finishes an interrupted run.
@@ -312,12 +318,13 @@ pub(super) fn apply_options_and_finish_enrolment(
     membership: &FabricMembership,
     underlay_options: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
-    if let Err(other_store) = require_same_store(host, membership) {
+    if let Err(other_store) = require_configured_store_is_fabrics(host, membership) {
         // The fabric's etcd may have moved to these URLs with its data.
-        let adoption = etcd_credentials::adopt_named_credentials(host.state_dir(), host.options);
+        let adoption =
+            etcd_credentials::adopt_command_line_etcd_credentials(host.state_dir(), host.options);
         let updated =
             FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
-        if require_same_store(host, &updated).is_err() {
+        if require_configured_store_is_fabrics(host, &updated).is_err() {
             return Err(match adoption {
                 Ok(()) => other_store,
                 Err(error) => other_store.with_hint(error.to_string()),
@@ -334,14 +341,16 @@ pub(super) fn apply_options_and_finish_enrolment(
         let requested = underlay_options.port;
         new_port = Some(underlay::choose_wireguard_port(&ctx, &membership.fabric, requested)?);
     }
-    underlay_options.save_to_membership(host.state_dir(), membership)?;
+    underlay_options.save_address_and_mtu_to_membership(host.state_dir(), membership)?;
     if let Some(port) = new_port {
-        FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
+        FabricMembership::update_membership_file(host.state_dir(), |stored| {
+            stored.fixed.port = port
+        })?;
     }
 
     // An etcd that is only starting gets a second attempt, after the wait for the store.
     let adopt_credentials =
-        || etcd_credentials::adopt_named_credentials(host.state_dir(), host.options);
+        || etcd_credentials::adopt_command_line_etcd_credentials(host.state_dir(), host.options);
     let early_adoption = adopt_credentials();
 
     let updated =
@@ -349,7 +358,7 @@ pub(super) fn apply_options_and_finish_enrolment(
     let imported_count = 0;
     let outcome = host.switch_to_fabric_store(
         &updated,
-        host.plan_setup()?,
+        host.plan_netpipe_setup_command()?,
         imported_count,
         OutdatedAgentPolicy::Ignore,
     )?;

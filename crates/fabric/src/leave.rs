@@ -37,7 +37,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);
 const AGENT_STORE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts this host's containers that the fabric connects to other hosts.
-pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> {
+pub fn count_containers_using_fabric(options: &HostGlobalOptions) -> Result<usize> {
     let ctx = options.build_context(StoreAccessMode::Report, Interrupt::default())?;
     if ctx.membership.is_none() || mesh::read_fabric_hosts(&ctx)?.0.len() < 2 {
         return Ok(0);
@@ -60,7 +60,7 @@ pub fn leave(
     wait: DrainWaitOptions<'_>,
     interrupt: &Interrupt,
 ) -> Result<(bool, Vec<String>)> {
-    let host = LockedLocalHost::open_without_recovery(options, interrupt)?;
+    let host = LockedLocalHost::lock_host_and_read_membership(options, interrupt)?;
     let state_dir = host.state_dir();
     let was_in_fabric =
         host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
@@ -69,7 +69,7 @@ pub fn leave(
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-            leave_as_member(&host, membership, &ctx, force, wait)?;
+            leave_fabric_gracefully_or_by_force(&host, membership, &ctx, force, wait)?;
             // A forced leave tells no manager.
             !force
         }
@@ -99,10 +99,10 @@ pub fn leave(
     }
 
     if force {
-        set_store_data_aside(&host)?;
+        stop_controller_and_archive_raft_data(&host)?;
     }
 
-    host.delete_membership()?;
+    host.delete_membership_and_use_local_store()?;
     // Delete a manager's daily backups, which contain the key of the fabric's certificate
     // authority. A forced leave keeps them.
     if !force && let Some(membership) = &host.membership {
@@ -112,7 +112,7 @@ pub fn leave(
 }
 
 /// Ends the membership: with the managers' consent, or else from the local copy alone.
-fn leave_as_member(
+fn leave_fabric_gracefully_or_by_force(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     ctx: &Context,
@@ -132,7 +132,7 @@ fn leave_as_member(
 
 /// Stops the controller, and archives its store member's data: after a forced leave, nothing has
 /// confirmed that the store survives elsewhere.
-fn set_store_data_aside(host: &LockedLocalHost<'_>) -> Result<()> {
+fn stop_controller_and_archive_raft_data(host: &LockedLocalHost<'_>) -> Result<()> {
     controller_process::stop(host.state_dir())?;
     if let Some(path) = member_process::archive_data_dir(host.state_dir())? {
         host.standalone_ctx
@@ -187,8 +187,8 @@ fn switch_to_embedded_store(
 
     // Wait for the agent to switch to the local store. An agent that still used the fabric's store
     // would see this host's records deleted, and recreate the fabric's network namespace.
-    let retry_timer =
-        Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
+    let retry_timer = Interrupt::default()
+        .new_interruptible_retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
     // There is nothing to wait for if no agent runs, or if the host's settings name a shared store,
     // which the host goes on using.
     let has_agent =
@@ -452,7 +452,8 @@ fn hand_over_manager_role(
     ctx: &Context,
 ) -> Result<(Context, FabricMembership)> {
     write_leaving_flag(ctx, true)?;
-    let retry_timer = (ctx.interrupt).retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
+    let retry_timer =
+        (ctx.interrupt).new_interruptible_retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
     // Rebuild the context and reread the membership on each attempt, because the hand-over changes
     // this host's files.
     loop {
@@ -498,7 +499,7 @@ fn replace_embedded_store_records(
 ) -> Result<()> {
     // If the host's settings name the external etcd, its records stay there.
     if host.standalone_ctx.records.is_shared() {
-        return former_stores::mark_embedded_store_as_left(host);
+        return former_stores::mark_embedded_store_records_outdated(host);
     }
 
     let kv = LocalKv::open(host.state_dir())?;

@@ -41,7 +41,7 @@ pub use enrolment::{EnrolmentOutcome, UnderlayOptions};
 pub use host_removal::change_etcd_credentials_hint;
 pub use init::{FabricInitOptions, init};
 pub use join::join;
-pub use leave::{count_connected_containers, leave};
+pub use leave::{count_containers_using_fabric, leave};
 pub use requirements::{FabricPreflightConfig, MissingFirewallRules};
 pub use token::{JoinToken, TokenId};
 

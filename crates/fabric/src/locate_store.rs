@@ -54,7 +54,7 @@ impl MovedStoreAddressPoller {
         let (done_tx, done_rx) = mpsc::channel::<()>();
         let rotation = hosts.iter().cycle().skip(self.next_index % hosts.len());
         for &ip in rotation.take(MAX_HOSTS_PER_ROUND.min(hosts.len())) {
-            spawn_query(state_dir, membership, ip, done_tx.clone());
+            spawn_manager_address_query(state_dir, membership, ip, done_tx.clone());
         }
 
         // A store that was recovered or restored (`epoch() > 0`) may not know this host, so also
@@ -74,7 +74,7 @@ impl MovedStoreAddressPoller {
 }
 
 /// Asks the host at `ip` for the managers' addresses in a thread, which drops `done_tx` at its end.
-fn spawn_query(
+fn spawn_manager_address_query(
     state_dir: &Path,
     membership: &FabricMembership,
     ip: IpAddr,
@@ -130,10 +130,10 @@ fn update_fabric_record_from_peer(
     let confirmed = if answer.is_from_manager {
         Some(answer.fabric)
     } else {
-        ask_managers(state_dir, membership, &answer.fabric.managers)
+        fetch_fabric_record_from_managers(state_dir, membership, &answer.fabric.managers)
     };
     if let Some(fabric) = confirmed {
-        FabricMembership::update_file(state_dir, |stored| {
+        FabricMembership::update_membership_file(state_dir, |stored| {
             stored.adopt_newer_fabric_record(fabric);
         })?;
     }
@@ -141,7 +141,7 @@ fn update_fabric_record_from_peer(
 }
 
 /// Returns the fabric record of the first of `managers` that answers and really is a manager.
-fn ask_managers(
+fn fetch_fabric_record_from_managers(
     state_dir: &Path,
     membership: &FabricMembership,
     managers: &[IpAddr],
@@ -175,13 +175,13 @@ fn sync_ca_and_ask_peer_for_fabric_record(
     let removed = removed_hosts::read_removed_hosts_file(state_dir)?;
     let key = chain.first().and_then(PublicKey::from_certificate);
     let is_manager =
-        tls::verify_manager_chain(&chain, ca::read_trusted_digest(state_dir)?, unix_now_secs())
+        tls::verify_manager_chain(&chain, ca::read_trusted_ca_digest(state_dir)?, unix_now_secs())
             .is_ok()
             && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
 
     // If the manager's CA differs from this host's, fetch it. A host that has missed a CA rotation
     // and later recovers the store would not be trusted by the other hosts.
-    let trusted = ca::read_trusted_digest(state_dir)?;
+    let trusted = ca::read_trusted_ca_digest(state_dir)?;
     // The manager's own certificate comes first in the chain, and its CA second.
     let has_other_ca = chain.get(1).is_some_and(|peer_ca| HexBytes32::sha256(peer_ca) != trusted);
     if is_manager && has_other_ca {

@@ -26,7 +26,7 @@ fn https_url(ip: IpAddr, port: u16) -> String {
 }
 
 pub fn raft_peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
-    https_url(address, fabric.peer_port())
+    https_url(address, fabric.store_raft_peer_port())
 }
 
 /// Returns whether this host has a store member's data, and so must run the member until it is
@@ -75,7 +75,7 @@ pub fn install_restored_data(state_dir: &Path) -> Result<()> {
     std::fs::rename(&from, to).or_file_error("move", &from)
 }
 
-fn build_member_flags(
+fn build_kv_serve_cli_flags(
     state_dir: &Path,
     membership: &FabricMembership,
     peer_urls: &[String],
@@ -88,7 +88,7 @@ fn build_member_flags(
     let peers = peer_urls.iter().enumerate().map(|(index, url)| format!("@{index}={url}"));
     let cluster: Vec<_> = peers.chain([format!("{}={own_url}", membership.name)]).collect();
     let state = if peer_urls.is_empty() { "new" } else { "existing" };
-    let client_url = https_url(membership.address, fabric.client_port());
+    let client_url = https_url(membership.address, fabric.store_client_port());
     let is_recovering = FabricFileName::Recover.path(state_dir).exists();
 
     let flags = [
@@ -96,9 +96,9 @@ fn build_member_flags(
         ("initial-cluster-state", state.into()),
         ("name", membership.name.clone()),
         ("data-dir", path(FabricFileName::Member)),
-        ("listen-client", https_url(wildcard, fabric.client_port())),
+        ("listen-client", https_url(wildcard, fabric.store_client_port())),
         ("advertise-client", client_url),
-        ("listen-peer", https_url(wildcard, fabric.peer_port())),
+        ("listen-peer", https_url(wildcard, fabric.store_raft_peer_port())),
         ("advertise-peer", own_url),
         ("initial-cluster", cluster.join(",")),
         ("initial-cluster-token", fabric.id.to_string()),
@@ -135,7 +135,7 @@ impl MemberProcess {
         peer_urls: &[String],
         log: Stdio,
     ) -> Result<Self> {
-        let flags = build_member_flags(state_dir, membership, peer_urls);
+        let flags = build_kv_serve_cli_flags(state_dir, membership, peer_urls);
         let context = || "cannot start the member of the store".to_owned();
         let mut command =
             process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::KillWithParent)

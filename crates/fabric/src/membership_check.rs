@@ -91,7 +91,7 @@ pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[So
     std::thread::scope(|scope| {
         for &manager in managers {
             scope.spawn(move || {
-                if let Err(error) = ask_manager_and_apply_reply(state_dir, manager) {
+                if let Err(error) = sync_removal_and_ca_from_one_manager(state_dir, manager) {
                     log_query_error(manager, &error);
                 }
             });
@@ -109,9 +109,9 @@ fn log_query_error(manager: SocketAddr, error: &Error) {
 
 /// Asks one manager whether this host was removed or the CA was rotated. Records a removal in the
 /// file of removed hosts, or installs the new CA and certificate.
-fn ask_manager_and_apply_reply(state_dir: &Path, manager: SocketAddr) -> Result<()> {
+fn sync_removal_and_ca_from_one_manager(state_dir: &Path, manager: SocketAddr) -> Result<()> {
     let identity = protocol::read_tls_identity(state_dir)?;
-    let trusted = ca::read_trusted_digest(state_dir)?;
+    let trusted = ca::read_trusted_ca_digest(state_dir)?;
     let request = ControlRequest::CheckRemovalAndCa { ca: trusted };
 
     let (_channel, reply) =
@@ -135,10 +135,10 @@ fn install_rotated_ca(
     new_ca: &FabricCa,
     certificate: String,
 ) -> Result<()> {
-    let files = LockedCaFiles::lock_and_recover(state_dir)?;
+    let files = LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?;
     // Recheck under the lock: another manager may have responded first, or the host may have left
     // the fabric.
-    if ca::read_trusted_digest(state_dir)? != old_digest
+    if ca::read_trusted_ca_digest(state_dir)? != old_digest
         || FabricMembership::read(state_dir)?.is_none()
     {
         return Ok(());
@@ -151,7 +151,10 @@ fn install_rotated_ca(
 
 /// Returns whether a join token belongs to this host's fabric. If the token names an unknown CA,
 /// first tries to fetch a newer CA from the token's managers.
-pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Result<bool> {
+pub(super) fn sync_ca_and_check_token_is_for_fabric(
+    state_dir: &Path,
+    token: &JoinToken,
+) -> Result<bool> {
     // A token identifies its fabric by the digest of the CA at the time of its creation.
     let token_ca = token.fabric;
     if is_current_or_past_ca(state_dir, token_ca)? {
@@ -166,7 +169,7 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
 }
 
 fn is_current_or_past_ca(state_dir: &Path, digest: HexBytes32) -> Result<bool> {
-    let ca = FabricCa::recover_and_read(state_dir)?;
+    let ca = FabricCa::finish_pending_install_and_read_ca(state_dir)?;
     Ok(ca.digest()? == digest || ca.is_successor_of(digest))
 }
 

@@ -231,7 +231,7 @@ pub fn verify_certificate(
 
 /// Returns whether a certificate from `ca` is valid now, and was issued at the Unix time `since` or
 /// later.
-pub fn was_issued_since(
+pub fn is_valid_and_issued_since(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
     since: u64,

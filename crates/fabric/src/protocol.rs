@@ -315,7 +315,8 @@ impl ControlChannel {
         let [jitter_steps] = pki::random_bytes()?;
         let jitter_ms = BUSY_RETRY_JITTER_STEP_MS * u64::from(jitter_steps);
         let interval = Duration::from_millis(MIN_BUSY_RETRY_INTERVAL_MS + jitter_ms);
-        let retry_timer = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
+        let retry_timer =
+            Interrupt::default().new_interruptible_retry_timer(BUSY_RETRY_TIMEOUT, interval);
 
         loop {
             let tls = identity.new_client_connection()?;
@@ -513,7 +514,7 @@ pub fn call_managers_as_host<T: DeserializeOwned>(
     request: &ControlRequest,
 ) -> Result<T> {
     let identity = read_tls_identity(state_dir)?;
-    let trusted = ca::read_trusted_digest(state_dir)?;
+    let trusted = ca::read_trusted_ca_digest(state_dir)?;
     call_first_reachable_manager(managers, &identity, trusted, request)
         .map(|(_, response)| response)
 }

@@ -38,11 +38,12 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
 
     let timeout = if was_running { STORE_DOWN_TIMEOUT } else { 2 * STORE_DOWN_TIMEOUT };
 
-    let retry_timer = host.standalone_ctx.interrupt.retry_timer(timeout, POLL_INTERVAL);
+    let retry_timer =
+        host.standalone_ctx.interrupt.new_interruptible_retry_timer(timeout, POLL_INTERVAL);
     loop {
         let membership =
             FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-        let responses = membership.probe_store_members(
+        let responses = membership.probe_store_members_in_parallel(
             state_dir,
             FabricFileName::Certificate,
             &membership.manager_addresses(),
@@ -86,7 +87,8 @@ pub(super) fn recover_as_sole_voter(
     FabricFileName::Recover.write(state_dir, "")?;
     // Ignore signals from here on: the member may already be the only voter, so the request cannot
     // be withdrawn.
-    let retry_timer = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
+    let retry_timer =
+        Interrupt::default().new_interruptible_retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
     while FabricFileName::Recover.path(state_dir).exists() {
         // A request without data would make the host's next member split off from its store.
         if !member_process::has_raft_member_data(state_dir) {
@@ -111,13 +113,17 @@ pub(super) fn recover_as_sole_voter(
     if has_own_epoch && !after.is_member_superseded {
         return Ok(());
     }
-    Err(build_dropped_request_error(state_dir, &earlier_archives))
+    Err(build_recovery_not_performed_error(state_dir, &earlier_archives))
 }
 
 /// Builds the error for a recovery that the controller has not carried out, with the place of the
 /// member's data if that has moved.
-fn build_dropped_request_error(state_dir: &Path, earlier_archives: &BTreeSet<PathBuf>) -> Error {
-    let retry_timer = Interrupt::default().retry_timer(ARCHIVE_TIMEOUT, POLL_INTERVAL);
+fn build_recovery_not_performed_error(
+    state_dir: &Path,
+    earlier_archives: &BTreeSet<PathBuf>,
+) -> Error {
+    let retry_timer =
+        Interrupt::default().new_interruptible_retry_timer(ARCHIVE_TIMEOUT, POLL_INTERVAL);
     while member_process::has_raft_member_data(state_dir)
         && retry_timer.sleep_before_retry().unwrap_or(false)
     {}

@@ -78,7 +78,7 @@ impl FabricPreflightConfig {
     ) -> Result<EnrolmentOutcome> {
         // Pass the address as `--advertise` only if it is not the host's default address. A host
         // may later replace an address that it chose itself, but not an advertised address.
-        let default_address = underlay::choose_default_address().ok();
+        let default_address = underlay::choose_default_underlay_address().ok();
         let planned = self.fabric.managers.first().copied();
         let underlay_options = UnderlayOptions {
             advertise: planned.filter(|&address| Some(address) != default_address),
@@ -112,18 +112,22 @@ impl FabricPreflightConfig {
     }
 
     /// Builds the membership that this host would have at the address `local`. It is not saved.
-    fn build_trial_membership(&self, ctx: &Context, local: IpAddr) -> Result<FabricMembership> {
+    fn build_unsaved_membership_for_preflight(
+        &self,
+        ctx: &Context,
+        local: IpAddr,
+    ) -> Result<FabricMembership> {
         let mtu = underlay::link_mtu_or_default(local)?;
         let mut membership = FabricMembership {
             etcd: self.etcd.clone(),
             ..FabricMembership::new(self.fabric.clone(), &ctx.host, local, mtu)
         };
-        membership.choose_free_wireguard_port();
+        membership.assign_free_wireguard_port_if_taken();
         Ok(membership)
     }
 
     fn try_out_ports_and_tunnels(&self, ctx: &Context, local: IpAddr) -> Result<()> {
-        let membership = self.build_trial_membership(ctx, local)?;
+        let membership = self.build_unsaved_membership_for_preflight(ctx, local)?;
         enrolment::probe_ports_and_kernel_and_build_vtep(ctx, &membership)?;
         Ok(())
     }
@@ -132,10 +136,14 @@ impl FabricPreflightConfig {
     /// cannot be read counts as open. A peer whose address is unknown is passed as
     /// [`sample_external_address`], and appears as `ADDRESS` in the rules.
     pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
-        self.try_check_firewall(ctx, peers).unwrap_or_default()
+        self.find_missing_firewall_rules(ctx, peers).unwrap_or_default()
     }
 
-    fn try_check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
+    fn find_missing_firewall_rules(
+        &self,
+        ctx: &Context,
+        peers: &[IpAddr],
+    ) -> Result<MissingFirewallRules> {
         // The firewall check needs a fabric membership, so build a provisional one if this host is
         // in no fabric yet.
         let is_ipv6 = peers.iter().any(IpAddr::is_ipv6);
@@ -143,7 +151,8 @@ impl FabricPreflightConfig {
         if fabric_ctx.membership.is_none() {
             let local = underlay::source_address_towards(peers, is_ipv6)?
                 .ok_or_else(|| self.manager_unreachable_error())?;
-            fabric_ctx.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
+            fabric_ctx.membership =
+                Some(Arc::new(self.build_unsaved_membership_for_preflight(ctx, local)?));
         }
 
         let mut collector = FirewallBlockerCollector::new(&fabric_ctx)?;
@@ -151,7 +160,8 @@ impl FabricPreflightConfig {
         // Make the suggested rules allow only the peer's own address.
         let has_fixed_address = true;
         for &peer in peers {
-            let is_blocked = collector.check_fabric_peer(peer, has_fixed_address)?;
+            let is_blocked =
+                collector.collect_rules_blocking_fabric_peer(peer, has_fixed_address)?;
             if is_blocked && self.transport() == FabricTransport::Vxlan {
                 blocked.push(peer);
             }
@@ -182,7 +192,7 @@ impl FabricPreflightConfig {
     fn manager_unreachable_error(&self) -> Error {
         // A manager listens on consecutive ports, from the control port to the Raft peer port.
         let control_port = self.fabric.control_port;
-        let peer_port = self.fabric.peer_port();
+        let peer_port = self.fabric.store_raft_peer_port();
         let managers = join_with_commas(&self.fabric.managers);
         Error::unreachable(format!(
             "it cannot connect to TCP port {control_port} of the manager at {managers}"
@@ -209,7 +219,7 @@ fn choose_manager_address(
 
     let init = command!("netpipe fabric init --advertise ADDRESS").option("--transport", transport);
     let hint = format!("first run: {init}");
-    underlay::choose_default_address().map_err(|error| error.replace_hints(hint))
+    underlay::choose_default_underlay_address().map_err(|error| error.replace_hints(hint))
 }
 
 fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptions {

@@ -55,7 +55,7 @@ pub fn is_local_address(ip: IpAddr) -> Result<bool> {
 
 /// Returns a documentation address (RFC 5737, RFC 3849) that only the default route matches. Only
 /// its route is looked up; nothing is sent.
-fn default_route_lookup_address(ipv6: bool) -> IpAddr {
+fn sample_ip_matching_only_default_route(ipv6: bool) -> IpAddr {
     if ipv6 {
         Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into()
     } else {
@@ -66,7 +66,7 @@ fn default_route_lookup_address(ipv6: bool) -> IpAddr {
 /// Returns the source address of the route to the first routable host in `others`, or else of the
 /// default route.
 pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
-    let default_destination = default_route_lookup_address(ipv6);
+    let default_destination = sample_ip_matching_only_default_route(ipv6);
     let mut netlink = open_netlink()?;
     Ok(others
         .iter()
@@ -107,7 +107,7 @@ fn is_engine_bridge(link: &Link) -> bool {
 
 /// Returns the host's routable addresses, except those on container engines' bridges and those
 /// inside tenants.
-fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
+fn list_routable_non_container_addresses() -> Result<Vec<IpNetwork>> {
     let mut netlink = open_netlink()?;
     let mut engine_bridges = links::list(&mut netlink)?;
     engine_bridges.retain(is_engine_bridge);
@@ -124,13 +124,14 @@ fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
 
 /// Returns the host's addresses for its VTEP record, sorted and limited in number.
 pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
-    let addresses: BTreeSet<_> = list_interface_addresses()?.iter().map(IpNetwork::ip).collect();
+    let addresses: BTreeSet<_> =
+        list_routable_non_container_addresses()?.iter().map(IpNetwork::ip).collect();
     Ok(addresses.into_iter().take(MAX_PUBLISHED_ADDRESSES).collect())
 }
 
 /// Returns the host's subnets for its VTEP record, sorted and limited in number.
 pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
-    let subnets: BTreeSet<_> = list_interface_addresses()?
+    let subnets: BTreeSet<_> = list_routable_non_container_addresses()?
         .into_iter()
         .map(|ip| names::build_ip_network(ip.network(), ip.prefix()))
         .collect();
@@ -139,8 +140,9 @@ pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
 
 /// Chooses the address for `fabric init`: the source address of the default route, or else the
 /// host's only address. IPv6 is considered only if IPv4 offers no address.
-pub fn choose_default_address() -> Result<IpAddr> {
-    let addresses: Vec<_> = list_interface_addresses()?.iter().map(IpNetwork::ip).collect();
+pub fn choose_default_underlay_address() -> Result<IpAddr> {
+    let addresses: Vec<_> =
+        list_routable_non_container_addresses()?.iter().map(IpNetwork::ip).collect();
 
     // Try IPv4 first. The empty list of other hosts makes the lookup use the default route.
     for ipv6 in [false, true] {
@@ -211,9 +213,14 @@ pub fn choose_pinned_vpn_or_secondary_link(
 
     let mut netlink = open_netlink()?;
     let addresses = links::list_addresses(&mut netlink)?;
-    let should_pin =
-        is_vpn_link(&link) || is_secondary_link(&mut netlink, &link, membership.local, &addresses);
-    if !should_pin || !leads_to_all_peers(&mut netlink, &link, membership, hosts) {
+    let should_pin = is_vpn_link(&link)
+        || is_non_default_route_link_in_own_subnet(
+            &mut netlink,
+            &link,
+            membership.local,
+            &addresses,
+        );
+    if !should_pin || !do_routes_to_all_peers_use_link(&mut netlink, &link, membership, hosts) {
         return Ok(None);
     }
     Ok(link.name.parse().ok())
@@ -225,7 +232,7 @@ fn is_vpn_link(link: &Link) -> bool {
 
 /// Returns whether `link`, which has the address `local`, is alone in its subnet while another
 /// interface carries the default route. `addresses` are those of all interfaces.
-fn is_secondary_link(
+fn is_non_default_route_link_in_own_subnet(
     netlink: &mut NetlinkSocket,
     link: &Link,
     local: IpAddr,
@@ -236,7 +243,7 @@ fn is_secondary_link(
         return false;
     }
 
-    let default_destination = default_route_lookup_address(local.is_ipv6());
+    let default_destination = sample_ip_matching_only_default_route(local.is_ipv6());
     find_egress_link(netlink, default_destination).is_some_and(|index| index != link.index)
 }
 
@@ -254,7 +261,7 @@ fn shares_subnet_with_other_link(
 }
 
 /// Returns whether the fabric has other hosts, and the routes to all of them use `link`.
-fn leads_to_all_peers(
+fn do_routes_to_all_peers_use_link(
     netlink: &mut NetlinkSocket,
     link: &Link,
     membership: &FabricMembership,

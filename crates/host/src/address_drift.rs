@@ -25,8 +25,7 @@ pub(super) fn plan_missing_subnet_routes(
     // There is nothing to restore if the link is gone or has no recorded addresses. A link that is
     // down, or has a master such as a VRF, is skipped too, because its routes do not belong in the
     // main table.
-    let Some(link) = link.filter(|link| link.uses_main_route_table() && !recorded.is_empty())
-    else {
+    let Some(link) = link.filter(|link| link.is_up_without_master() && !recorded.is_empty()) else {
         return Ok(Vec::new());
     };
 

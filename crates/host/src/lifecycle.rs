@@ -205,14 +205,14 @@ pub fn install_port_route_or_tunnel<T: HostLifecycleRecord>(
     steps: &[Step],
 ) -> Result<T> {
     let write_no_guards: WriteFirewallGuardsFn = |_| Ok(());
-    install_with_firewall_guards(ctx, netlink, previous, record, steps, write_no_guards)
+    install_after_writing_firewall_rules(ctx, netlink, previous, record, steps, write_no_guards)
 }
 
 /// A callback that writes the firewall rules derived from the records. It is called before a new
 /// link can carry a packet, while that link's locks are held.
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
-pub(crate) fn install_with_firewall_guards<T: HostLifecycleRecord>(
+pub(crate) fn install_after_writing_firewall_rules<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     previous: Option<&T>,
@@ -222,17 +222,17 @@ pub(crate) fn install_with_firewall_guards<T: HostLifecycleRecord>(
 ) -> Result<T> {
     ctx.interrupt.fail_if_interrupted()?;
 
-    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Planned)?;
+    reclaim_and_check_ips_of_new_record(ctx, previous, record, HostLinkIpAssignmentStage::Planned)?;
     ctx.registry()?.upsert_record(previous, record)?;
 
-    create_reserved(ctx, netlink, previous, record, steps, || {
-        check_reservation(ctx, previous, record, &[])?;
-        write_tables(ctx, record, write_guards)
+    run_steps_and_activate_pending_record(ctx, netlink, previous, record, steps, || {
+        recheck_ips_and_loops_of_pending_record(ctx, previous, record, &[])?;
+        write_firewall_tables_before_install(ctx, record, write_guards)
     })
 }
 
 /// Writes the firewall tables that must exist before the first step. They cover all stored records.
-pub(crate) fn write_tables(
+pub(crate) fn write_firewall_tables_before_install(
     ctx: &Context,
     record: &impl HostLifecycleRecord,
     write_guards: WriteFirewallGuardsFn,
@@ -241,7 +241,7 @@ pub(crate) fn write_tables(
     record.prepare_install(ctx)
 }
 
-fn check_new_addresses<T: HostLifecycleRecord>(
+fn reclaim_and_check_ips_of_new_record<T: HostLifecycleRecord>(
     ctx: &Context,
     previous: Option<&T>,
     record: &T,
@@ -256,20 +256,25 @@ fn check_new_addresses<T: HostLifecycleRecord>(
 
 /// Fails if a container has taken an address before the pending record was stored. That record keeps
 /// containers away, so this second check is final.
-pub(crate) fn check_reservation<T: HostLifecycleRecord>(
+pub(crate) fn recheck_ips_and_loops_of_pending_record<T: HostLifecycleRecord>(
     ctx: &Context,
     previous: Option<&T>,
     record: &T,
     later: &[&T],
 ) -> Result<()> {
     fault_injection::inject_if_due("the reservation")?;
-    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Recorded)?;
+    reclaim_and_check_ips_of_new_record(
+        ctx,
+        previous,
+        record,
+        HostLinkIpAssignmentStage::Recorded,
+    )?;
     record.check_reserved(ctx, later)
 }
 
 /// Runs `prepare` and the steps of an object whose pending record is stored, and marks that record
 /// active. Rolls the steps and the record back on failure.
-pub(crate) fn create_reserved<T: HostLifecycleRecord>(
+pub(crate) fn run_steps_and_activate_pending_record<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     previous: Option<&T>,
@@ -367,7 +372,7 @@ fn restore_previous_record<T: HostLifecycleRecord>(
 /// Deletes the record of an object that is gone. If a repair was restoring the object after a reboot,
 /// puts back the record from before that repair instead, so that a later repair can try again.
 fn delete_or_revert_record<T: HostLifecycleRecord>(ctx: &Context, record: &T) -> Result<()> {
-    let lifecycle_before_repair = record.lifecycle().state_before_restore();
+    let lifecycle_before_repair = record.lifecycle().lifecycle_before_recreation_began();
     let record_before_repair =
         lifecycle_before_repair.map(|lifecycle| record.with_lifecycle(lifecycle));
     restore_previous_record(ctx, record, record_before_repair.as_ref())
@@ -464,7 +469,7 @@ pub fn remove_port_route_or_tunnel<T: HostLifecycleRecord>(
     reject_record_of_other_netns(ctx, record)?;
     let _removal_lock = record.lock_for_removal(ctx)?;
 
-    let leaving_record = record.with_lifecycle(record.lifecycle().to_leaving());
+    let leaving_record = record.with_lifecycle(record.lifecycle().with_removal_flag_set());
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
         ctx.registry()?.update_record(record, &leaving_record)?;
     }
@@ -476,7 +481,7 @@ pub fn remove_port_route_or_tunnel<T: HostLifecycleRecord>(
 /// Plans deleting the object. The plan is empty for a port or route that a reboot has removed,
 /// because whatever now has its name belongs to someone else. A tunnel is recognised by its owner
 /// mark, so its deletion is always planned.
-pub(crate) fn plan_deletion_if_valid<T: HostLifecycleRecord>(
+pub(crate) fn plan_deletion_unless_gone_with_reboot<T: HostLifecycleRecord>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -495,7 +500,7 @@ fn delete_from_kernel_and_store<T: HostLifecycleRecord>(
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<()> {
-    let steps = plan_deletion_if_valid(ctx, netlink, record)?;
+    let steps = plan_deletion_unless_gone_with_reboot(ctx, netlink, record)?;
 
     // Run every step, even after one has failed. The first failure becomes the error and the others
     // its hints, and the record stays for another attempt.

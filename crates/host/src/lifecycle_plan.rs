@@ -2,7 +2,7 @@
 //! Changes nothing.
 
 use crate::lifecycle::{
-    HostLifecycleRecord, is_complete_in_kernel, plan_deletion_if_valid,
+    HostLifecycleRecord, is_complete_in_kernel, plan_deletion_unless_gone_with_reboot,
     reject_record_of_other_netns,
 };
 use netpipe_base::Result;
@@ -37,7 +37,7 @@ pub(crate) fn plan_recovery<T: HostLifecycleRecord>(
     if is_kept {
         return Ok(PlannedRecovery::Keep);
     }
-    plan_deletion_if_valid(ctx, netlink, record).map(PlannedRecovery::Remove)
+    plan_deletion_unless_gone_with_reboot(ctx, netlink, record).map(PlannedRecovery::Remove)
 }
 
 /// Plans the steps that `lifecycle::remove_port_route_or_tunnel` runs.
@@ -47,6 +47,6 @@ pub(crate) fn plan_removal<T: HostLifecycleRecord>(
     record: &T,
 ) -> Result<Vec<Step>> {
     reject_record_of_other_netns(ctx, record)?;
-    let leaving_record = record.with_lifecycle(record.lifecycle().to_leaving());
-    plan_deletion_if_valid(ctx, netlink, &leaving_record)
+    let leaving_record = record.with_lifecycle(record.lifecycle().with_removal_flag_set());
+    plan_deletion_unless_gone_with_reboot(ctx, netlink, &leaving_record)
 }

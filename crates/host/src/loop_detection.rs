@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
-use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
 use netpipe_plan::loops::Path;
 use netpipe_plan::router::names;
 use netpipe_spec::{
@@ -27,7 +27,7 @@ pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that h
      the bridges --stp";
 
 /// The advice for a loop through the fabric, if the other path is to stay.
-pub(crate) fn trunk_carrier_hint(network: &NetworkName) -> String {
+pub(crate) fn format_carried_by_trunk_hint(network: &NetworkName) -> String {
     format!(
         "or keep the fabric out of the VLAN: pass --carried-by trunk to `{}`",
         command!("netpipe network add", network)
@@ -51,9 +51,9 @@ impl ProbedLoop {
 /// cannot be probed.
 pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
     // With the spanning tree protocol (STP), the bridge breaks loops itself.
-    let found = match LiveBridge::read(ctx, bridge.as_str()) {
+    let found = match BridgeForwardingSnapshot::read(ctx, bridge.as_str()) {
         Some(mut live_bridge) if !live_bridge.link.stp => {
-            live_bridge.note_fabric_ports(ctx)?;
+            live_bridge.tag_fabric_router_ports_in_snapshot(ctx)?;
             live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt)
         }
         _ => None,
@@ -70,7 +70,7 @@ pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> 
 /// a loop. No probe would find that loop, because the port starts forwarding only after its timers
 /// expire.
 pub(crate) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let live_bridge = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
+    let live_bridge = BridgeForwardingSnapshot::read(ctx, bridge.as_str()).unwrap_or_default();
     let mut ports = live_bridge.ports.into_iter().filter_map(|port| port.link);
     match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {
         Some(port) => Err(Error::conflict(format!(
@@ -96,7 +96,7 @@ pub(crate) enum LoopCheck {
 }
 
 impl LoopCheck {
-    pub(crate) fn probe_if(may_close_loop: bool) -> Self {
+    pub(crate) fn select_probe_mode_if_loop_possible(may_close_loop: bool) -> Self {
         if may_close_loop { Self::Probe } else { Self::Skip }
     }
 }
@@ -112,18 +112,18 @@ pub enum LoopProbeWait {
 
 /// A snapshot of a bridge's current forwarding state.
 #[derive(Default)]
-pub struct LiveBridge {
+pub struct BridgeForwardingSnapshot {
     /// The bridge's link. For Open vSwitch this is the bridge's internal interface, with `stp`
     /// taken from the database.
     pub link: Link,
-    pub ports: Vec<LiveBridgePort>,
+    pub ports: Vec<BridgePortForwardingSnapshot>,
     /// The VLANs of Open vSwitch's local port, by which probes enter. `None` if it passes every frame, and on Linux.
     pub local_port_vlans: Option<PortVlans>,
 }
 
 /// A bridge port, with the settings that decide which frames it forwards.
 #[derive(Default)]
-pub struct LiveBridgePort {
+pub struct BridgePortForwardingSnapshot {
     pub name: String,
     /// The port's kernel link. `None` for an Open vSwitch port.
     pub link: Option<Link>,
@@ -135,11 +135,11 @@ pub struct LiveBridgePort {
     /// loop.
     pub is_container: bool,
     /// The network that the fabric carries behind this port of a router; see
-    /// [`LiveBridge::note_fabric_ports`].
+    /// [`BridgeForwardingSnapshot::tag_fabric_router_ports_in_snapshot`].
     pub fabric_network: Option<NetworkName>,
 }
 
-impl LiveBridgePort {
+impl BridgePortForwardingSnapshot {
     fn from_ovs_port(port: &ovsdb::OvsPortRow) -> Self {
         let owner = OvsPortOwner::from_port(port);
         Self {
@@ -197,7 +197,7 @@ impl LiveBridgePort {
 /// A broadcast to send out of one uplink.
 #[derive(Clone, Copy)]
 struct Probe<'a> {
-    port: &'a LiveBridgePort,
+    port: &'a BridgePortForwardingSnapshot,
     vlan: Option<VlanId>,
 }
 
@@ -206,12 +206,12 @@ fn read_vlans_by_port(netlink: &mut NetlinkSocket) -> Option<HashMap<u32, PortVl
     Some(memberships.map(|port| (port.index, port.vlans)).collect())
 }
 
-impl LiveBridge {
+impl BridgeForwardingSnapshot {
     /// Reads a Linux or Open vSwitch bridge. Returns `None` if it is missing or cannot be read.
     pub fn read(ctx: &Context, name: &str) -> Option<Self> {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let link = link::find(&mut netlink, name).ok()??;
-        if may_be_internal_port(&link) {
+        if is_openvswitch_or_tun_link(&link) {
             let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
             let row = ovs_bridges.iter().find(|row| row.name == name)?;
             return Some(Self::from_ovs_bridge(link, row));
@@ -246,7 +246,7 @@ impl LiveBridge {
 
         let read_bridge = |name: &IfName| {
             let link = (*links_by_name.get(name.as_str())?).clone();
-            if may_be_internal_port(&link) {
+            if is_openvswitch_or_tun_link(&link) {
                 let row = (*ovs_bridges).as_ref()?.get(name.as_str())?;
                 return Some(Self::from_ovs_bridge(link, row));
             }
@@ -264,7 +264,10 @@ impl LiveBridge {
         let local_port = row.ports.iter().find(|port| port.name == row.name);
         Self {
             link,
-            ports: row.ports_except_local().map(LiveBridgePort::from_ovs_port).collect(),
+            ports: row
+                .ports_except_local()
+                .map(BridgePortForwardingSnapshot::from_ovs_port)
+                .collect(),
             local_port_vlans: local_port.and_then(ovsdb::OvsPortRow::to_linux_bridge_vlans),
         }
     }
@@ -277,12 +280,12 @@ impl LiveBridge {
         // The ports' VLANs matter only if the bridge filters VLANs.
         let with_vlans = |port: Link| {
             let vlans = vlans_by_port.get(&port.index).filter(|_| link.vlan_filtering);
-            LiveBridgePort::from_linux_port(port, vlans.cloned())
+            BridgePortForwardingSnapshot::from_linux_port(port, vlans.cloned())
         };
         Self { ports: ports.into_iter().map(with_vlans).collect(), link, local_port_vlans: None }
     }
 
-    pub fn uplinks(&self) -> impl Iterator<Item = &LiveBridgePort> + Clone {
+    pub fn uplinks(&self) -> impl Iterator<Item = &BridgePortForwardingSnapshot> + Clone {
         self.ports.iter().filter(|port| !port.is_container)
     }
 
@@ -290,30 +293,34 @@ impl LiveBridge {
     pub fn uplinks_forwarding_vlan(
         &self,
         vlan: Option<VlanId>,
-    ) -> impl Iterator<Item = &LiveBridgePort> {
+    ) -> impl Iterator<Item = &BridgePortForwardingSnapshot> {
         self.uplinks().filter(move |port| port.may_forward() && port.carries_vlan(vlan))
     }
 
     /// Returns the ports that can be part of a loop in `vlan`.
-    pub fn loop_ports(&self, vlan: Option<VlanId>) -> impl Iterator<Item = &LiveBridgePort> {
+    pub fn list_ports_that_may_loop_in_vlan(
+        &self,
+        vlan: Option<VlanId>,
+    ) -> impl Iterator<Item = &BridgePortForwardingSnapshot> {
         let ports = self.ports.iter();
         ports.filter(move |port| port.may_be_in_loop() && port.carries_vlan(vlan))
     }
 
     /// Notes which routers' ports lead to other hosts, so that probes include them.
-    pub fn note_fabric_ports(&mut self, ctx: &Context) -> Result<()> {
-        let is_routers = |port: &LiveBridgePort| names::is_vlan_link_ifname(&port.name);
-        if ctx.fabric_overlay().is_some() && self.ports.iter().any(is_routers) {
-            for (name, spec) in ctx.registry()?.readable_networks()? {
+    pub fn tag_fabric_router_ports_in_snapshot(&mut self, ctx: &Context) -> Result<()> {
+        let is_routers =
+            |port: &BridgePortForwardingSnapshot| names::is_vlan_link_ifname(&port.name);
+        if ctx.local_fabric_overlay_config().is_some() && self.ports.iter().any(is_routers) {
+            for (name, spec) in ctx.registry()?.list_decodable_networks()? {
                 if spec.is_carried_by_fabric() {
-                    self.note_fabric_port(&name);
+                    self.tag_fabric_router_port_in_snapshot(&name);
                 }
             }
         }
         Ok(())
     }
 
-    fn note_fabric_port(&mut self, network: &NetworkName) {
+    fn tag_fabric_router_port_in_snapshot(&mut self, network: &NetworkName) {
         let name = names::vlan_link_ifname(network);
         if let Some(port) = self.ports.iter_mut().find(|port| port.name == name.as_str()) {
             port.fabric_network = Some(network.clone());
@@ -322,9 +329,9 @@ impl LiveBridge {
 
     /// Returns the link and VLAN tag with which to send a probe in `vlan` out of `port`. On Open
     /// vSwitch the probe is sent on the bridge's internal interface, and flooded from there.
-    pub fn probe_egress<'a>(
+    pub fn choose_link_and_tag_for_probe<'a>(
         &'a self,
-        port: &'a LiveBridgePort,
+        port: &'a BridgePortForwardingSnapshot,
         vlan: Option<VlanId>,
     ) -> ProbeEgress<'a> {
         // A Linux port that is an untagged member of the VLAN sends its frames without a tag.
@@ -376,12 +383,12 @@ impl LiveBridge {
     }
 
     /// Returns whether `port` carries `vlan`, and another uplink can forward that VLAN's frames to it.
-    fn can_loop(&self, port: &LiveBridgePort, vlan: Option<VlanId>) -> bool {
+    fn can_loop(&self, port: &BridgePortForwardingSnapshot, vlan: Option<VlanId>) -> bool {
         // Two isolated ports do not forward to each other, so they cannot form a loop.
-        let forwards_to_port = |other: &LiveBridgePort| {
+        let forwards_to_port = |other: &BridgePortForwardingSnapshot| {
             other.name != port.name && !(other.is_isolated && port.is_isolated)
         };
-        port.carries_vlan(vlan) && self.loop_ports(vlan).any(forwards_to_port)
+        port.carries_vlan(vlan) && self.list_ports_that_may_loop_in_vlan(vlan).any(forwards_to_port)
     }
 
     pub fn probe_for_loop(&self, wait: LoopProbeWait, interrupt: &Interrupt) -> Option<ProbedLoop> {
@@ -395,9 +402,9 @@ impl LiveBridge {
         vlan: VlanId,
         interrupt: &Interrupt,
     ) -> Option<ProbedLoop> {
-        self.note_fabric_port(network);
+        self.tag_fabric_router_port_in_snapshot(network);
         let vlan = Some(vlan);
-        let ports = self.loop_ports(vlan);
+        let ports = self.list_ports_that_may_loop_in_vlan(vlan);
         let ports = ports.filter(|port| !self.link.stp && self.can_loop(port, vlan));
         let probes = ports.map(|port| Probe { port, vlan }).collect();
         self.send_probes(probes, LoopProbeWait::Short, interrupt)
@@ -410,15 +417,17 @@ impl LiveBridge {
         interrupt: &Interrupt,
     ) -> Option<ProbedLoop> {
         let expects_storm = wait == LoopProbeWait::Long;
-        let egress_link_index =
-            |probe: &Probe<'_>| self.probe_egress(probe.port, probe.vlan).link.index;
+        let egress_link_index = |probe: &Probe<'_>| {
+            self.choose_link_and_tag_for_probe(probe.port, probe.vlan).link.index
+        };
 
         // All Open vSwitch ports are probed through one interface, so one probe per VLAN is enough.
         probes.sort_by_key(|probe| probe.vlan);
         probes.dedup_by_key(|probe| (egress_link_index(probe), probe.vlan));
 
-        let egresses =
-            Vec::from_iter(probes.iter().map(|probe| self.probe_egress(probe.port, probe.vlan)));
+        let egresses = Vec::from_iter(
+            probes.iter().map(|probe| self.choose_link_and_tag_for_probe(probe.port, probe.vlan)),
+        );
         let looping_index =
             segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?;
         Some(self.describe_loop(probes[looping_index]))
@@ -426,9 +435,9 @@ impl LiveBridge {
 
     fn describe_loop(&self, Probe { port, vlan }: Probe<'_>) -> ProbedLoop {
         // The fabric comes first, and then the port whose probe has returned.
-        let mut ports = Vec::from_iter(self.loop_ports(vlan));
+        let mut ports = Vec::from_iter(self.list_ports_that_may_loop_in_vlan(vlan));
         ports.sort_by_key(|other| (other.fabric_network.is_none(), other.name != port.name));
-        let label = |port: &&LiveBridgePort| match &port.fabric_network {
+        let label = |port: &&BridgePortForwardingSnapshot| match &port.fabric_network {
             Some(network) => Path::Fabric(network).to_string(),
             None => format!("`{}`", escape_and_truncate(&port.name)),
         };
@@ -450,7 +459,7 @@ impl LiveBridge {
             fabric_hint = Some(format!(
                 "lead VLAN {id} to a switch from one host only, and keep it off the others' ports, \
                  as with `{removal}`; {}",
-                trunk_carrier_hint(network)
+                format_carried_by_trunk_hint(network)
             ));
         }
         let in_vlan = vlan.map_or_default(|id| format!(" in VLAN {id}"));
@@ -466,18 +475,25 @@ impl LiveBridge {
 
 #[cfg(test)]
 mod tests {
-    use super::{LiveBridge, LiveBridgePort, MAX_PROBED_VLANS, PortVlans};
+    use super::{
+        BridgeForwardingSnapshot, BridgePortForwardingSnapshot, MAX_PROBED_VLANS, PortVlans,
+    };
 
     /// Returns the VLANs that would be probed on a bridge whose ports have these trunks and
     /// isolation flags.
     fn list_probed_vlans(ports: &[(&str, bool)]) -> Vec<u16> {
-        let ports = ports.iter().enumerate().map(|(index, (trunk, is_isolated))| LiveBridgePort {
-            name: index.to_string(),
-            vlans: Some(PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() }),
-            is_isolated: *is_isolated,
-            ..LiveBridgePort::default()
+        let ports = ports.iter().enumerate().map(|(index, (trunk, is_isolated))| {
+            BridgePortForwardingSnapshot {
+                name: index.to_string(),
+                vlans: Some(PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() }),
+                is_isolated: *is_isolated,
+                ..BridgePortForwardingSnapshot::default()
+            }
         });
-        let bridge = LiveBridge { ports: ports.collect(), ..LiveBridge::default() };
+        let bridge = BridgeForwardingSnapshot {
+            ports: ports.collect(),
+            ..BridgeForwardingSnapshot::default()
+        };
         bridge.list_probes().iter().map(|probe| probe.vlan.unwrap().get()).collect()
     }
 

@@ -33,7 +33,7 @@ pub fn reject_userspace_ovs_port(ctx: &Context, nic: &IfName) -> Result<()> {
         let Some(port) = bridge.ports_except_local().find(has_nic) else {
             continue;
         };
-        let removal = if is_listed_port(ctx, &bridge.name, nic)? {
+        let removal = if is_nic_in_recorded_bridge_ports(ctx, &bridge.name, nic)? {
             command!("netpipe bridge port del", bridge.name, nic)
         } else {
             command!("ovs-vsctl del-port", port.name)
@@ -47,7 +47,7 @@ pub fn reject_userspace_ovs_port(ctx: &Context, nic: &IfName) -> Result<()> {
     Ok(())
 }
 
-fn is_listed_port(ctx: &Context, bridge: &str, nic: &IfName) -> Result<bool> {
+fn is_nic_in_recorded_bridge_ports(ctx: &Context, bridge: &str, nic: &IfName) -> Result<bool> {
     let Ok(bridge) = bridge.parse() else {
         return Ok(false);
     };
@@ -59,22 +59,22 @@ fn is_listed_port(ctx: &Context, bridge: &str, nic: &IfName) -> Result<bool> {
 
 /// Judges the rules that stop matching when `bridge` takes the addresses of `nic`. A rule for arriving packets is a
 /// conflict, because those would silently go elsewhere or pass. The others get a warning.
-pub(crate) fn check_rules_follow_addresses(
+pub(crate) fn reject_or_warn_of_ip_rules_naming_nic(
     ctx: &Context,
     nic: &IfName,
     bridge: &IfName,
 ) -> Result<()> {
-    let rules = list_rules(ctx)?;
+    let rules = list_policy_routing_rules(ctx)?;
     for rule in rules.iter().filter(|rule| names_link(rule, nic)) {
-        if rules.iter().any(|other| is_twin(rule, other, nic, bridge)) {
+        if rules.iter().any(|other| is_same_ip_rule_with_bridge_for_nic(rule, other, nic, bridge)) {
             continue;
         }
 
-        let rule_text = describe_rule(rule, nic);
+        let rule_text = describe_policy_routing_rule(rule, nic);
         let listing = if rule.ipv6 { "ip -6 rule" } else { "ip rule" };
         if rule.input.as_deref() == Some(nic.as_str())
             && !rule.is_inverted
-            && has_effect(ctx, rule)?
+            && ip_rule_can_affect_routing(ctx, rule)?
         {
             return Err(Error::conflict(format!(
                 "{rule_text} would miss the packets, which then arrive on `{bridge}`"
@@ -89,17 +89,17 @@ pub(crate) fn check_rules_follow_addresses(
 }
 
 /// Warns of the rules that name a NIC which leaves the host. The kernel keeps them for its return.
-pub fn warn_of_rules_left_behind(ctx: &Context, nic: &IfName) -> Result<()> {
-    for rule in list_rules(ctx)?.iter().filter(|rule| names_link(rule, nic)) {
+pub fn warn_of_ip_rules_naming_departing_nic(ctx: &Context, nic: &IfName) -> Result<()> {
+    for rule in list_policy_routing_rules(ctx)?.iter().filter(|rule| names_link(rule, nic)) {
         ctx.warn_once(format!(
             "{} stays on the host, without its interface",
-            describe_rule(rule, nic)
+            describe_policy_routing_rule(rule, nic)
         ));
     }
     Ok(())
 }
 
-fn list_rules(ctx: &Context) -> Result<Vec<RoutingRule>> {
+fn list_policy_routing_rules(ctx: &Context) -> Result<Vec<RoutingRule>> {
     policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot read the routing rules".into())
 }
@@ -108,12 +108,17 @@ fn names_link(rule: &RoutingRule, link: &IfName) -> bool {
     [&rule.input, &rule.output].into_iter().flatten().any(|name| name == link.as_str())
 }
 
-fn describe_rule(rule: &RoutingRule, nic: &IfName) -> String {
+fn describe_policy_routing_rule(rule: &RoutingRule, nic: &IfName) -> String {
     format!("the routing rule {} for `{nic}`", rule.priority.unwrap_or(0))
 }
 
 /// Returns whether `other` is `rule` with `bridge` in place of `nic`, at any priority.
-fn is_twin(rule: &RoutingRule, other: &RoutingRule, nic: &IfName, bridge: &IfName) -> bool {
+fn is_same_ip_rule_with_bridge_for_nic(
+    rule: &RoutingRule,
+    other: &RoutingRule,
+    nic: &IfName,
+    bridge: &IfName,
+) -> bool {
     let mut twin = rule.clone();
     twin.priority = other.priority;
     for name in [&mut twin.input, &mut twin.output].into_iter().flatten() {
@@ -125,7 +130,7 @@ fn is_twin(rule: &RoutingRule, other: &RoutingRule, nic: &IfName, bridge: &IfNam
 }
 
 /// A rule that selects an empty table lets the packet go on to the next rule.
-fn has_effect(ctx: &Context, rule: &RoutingRule) -> Result<bool> {
+fn ip_rule_can_affect_routing(ctx: &Context, rule: &RoutingRule) -> Result<bool> {
     let Some(table) = rule.table else {
         return Ok(true);
     };

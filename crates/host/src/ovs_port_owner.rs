@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use netpipe_lookup::attach_point::is_bridge_owner_mark;
+use netpipe_lookup::attach_point::is_mark_of_netpipe_created_bridge;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_and_truncate};
 use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 
@@ -97,7 +97,7 @@ impl fmt::Display for OvsPortOwner {
 }
 
 pub fn is_netpipe_bridge(bridge: &OvsBridgeRow) -> bool {
-    bridge.owner_mark().is_some_and(is_bridge_owner_mark)
+    bridge.owner_mark().is_some_and(is_mark_of_netpipe_created_bridge)
 }
 
 #[cfg(test)]

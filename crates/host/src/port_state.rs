@@ -2,7 +2,7 @@
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_plan::bridge_port::bring_port_up_step;
+use netpipe_plan::bridge_port::plan_bringing_nic_up;
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
@@ -12,7 +12,7 @@ use netpipe_sys::link::Link;
 
 /// netpipe's own links, such as tunnels, get their state from their own records.
 pub(crate) fn plan_port_up(port: &IfName, link: &Link) -> Option<Step> {
-    bring_port_up_step(port, Some(link)).filter(|_| !links::has_owner_mark(link))
+    plan_bringing_nic_up(port, Some(link)).filter(|_| !links::has_owner_mark(link))
 }
 
 /// Plans setting down those of the `leaving` ports that were down before they joined. A NIC stays up if it has since

@@ -5,7 +5,9 @@
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_plan::loops::{Loop, Path, RecordedPaths, fabric_vlan_of, has_same_path};
+use netpipe_plan::loops::{
+    Loop, Path, RecordedLayer2Topology, fabric_vlan_of, tunnel_records_forward_alike,
+};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_registry::host_records::KeyValueMap;
@@ -18,20 +20,21 @@ use netpipe_spec::{
 use netpipe_store::{Kv, RangeRequest, prefix_range_end};
 
 use crate::loop_detection::{
-    LOOP_FIX_HINT, LiveBridge, send_probe_and_reject_loop, trunk_carrier_hint,
+    BridgeForwardingSnapshot, LOOP_FIX_HINT, format_carried_by_trunk_hint,
+    send_probe_and_reject_loop,
 };
 
 /// Reads the paths between all hosts, except for which bridges run STP.
-fn read_tunnels_and_fabric(kv: &dyn Kv) -> Result<RecordedPaths> {
+fn read_tunnels_and_fabric(kv: &dyn Kv) -> Result<RecordedLayer2Topology> {
     let registry = Registry::new(kv, "");
-    let mut paths = RecordedPaths::default();
+    let mut paths = RecordedLayer2Topology::default();
     for record in registry.tunnels_of_all_hosts()? {
         paths.set_tunnel(record);
     }
     paths.set_fabric_hosts(&FabricHosts::read(kv)?);
     if !paths.fabric_hosts.is_empty() {
-        for (name, spec) in registry.readable_networks()? {
-            paths.set_network(&name, &spec);
+        for (name, spec) in registry.list_decodable_networks()? {
+            paths.update_network_fabric_vlan(&name, &spec);
         }
     }
     Ok(paths)
@@ -39,8 +42,8 @@ fn read_tunnels_and_fabric(kv: &dyn Kv) -> Result<RecordedPaths> {
 
 /// Returns false if the records know of no path that could lead back to this host. That spares a
 /// single host with many tunnels from reading them all for each.
-fn may_have_way_back(ctx: &Context) -> Result<bool> {
-    if ctx.fabric_overlay().is_some() {
+fn may_have_recorded_path_back_to_host(ctx: &Context) -> Result<bool> {
+    if ctx.local_fabric_overlay_config().is_some() {
         return Ok(true);
     }
     let prefix = keys::every_host_tunnels_prefix();
@@ -56,18 +59,18 @@ fn may_have_way_back(ctx: &Context) -> Result<bool> {
 }
 
 /// Returns whether a tunnel is its bridge's only recorded way to other hosts, and so in no loop.
-fn is_only_path(ctx: &Context, tunnel: &TunnelRecord) -> Result<bool> {
+fn is_only_inter_host_path_of_its_bridge(ctx: &Context, tunnel: &TunnelRecord) -> Result<bool> {
     let registry = ctx.registry()?;
     let is_beside =
         |other: &TunnelRecord| other.bridge == tunnel.bridge && other.name != tunnel.name;
     let is_in_fabric = |(_, spec): &(NetworkName, NetworkSpec)| {
         spec.bridge == tunnel.bridge && spec.is_carried_by_fabric()
     };
-    Ok(!registry.shared_tunnels()?.iter().any(is_beside)
-        && !registry.shared_networks()?.iter().any(is_in_fabric))
+    Ok(!registry.cached_tunnel_records()?.iter().any(is_beside)
+        && !registry.cached_decodable_networks()?.iter().any(is_in_fabric))
 }
 
-fn read_recorded_stp_bridges(kv: &dyn Kv, paths: &mut RecordedPaths) -> Result<()> {
+fn read_recorded_stp_bridges(kv: &dyn Kv, paths: &mut RecordedLayer2Topology) -> Result<()> {
     let registry = Registry::new(kv, "");
     let records = registry.list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
     for record in records.into_iter().flatten() {
@@ -79,21 +82,22 @@ fn read_recorded_stp_bridges(kv: &dyn Kv, paths: &mut RecordedPaths) -> Result<(
 }
 
 /// Notes the bridges that run STP. Of a foreign bridge, only its own host knows that.
-fn read_stp_bridges(ctx: &Context, paths: &mut RecordedPaths) -> Result<()> {
+fn read_stp_bridges(ctx: &Context, paths: &mut RecordedLayer2Topology) -> Result<()> {
     read_recorded_stp_bridges(ctx.records.kv()?, paths)?;
     let own_loops = paths.find_loops(&ctx.host).into_iter();
     let mut bridges = Vec::from_iter(own_loops.map(|found| found.bridge.clone()));
     bridges.dedup();
     for name in bridges {
-        if LiveBridge::read(ctx, name.as_str()).is_some_and(|bridge| bridge.link.stp) {
+        if BridgeForwardingSnapshot::read(ctx, name.as_str()).is_some_and(|bridge| bridge.link.stp)
+        {
             paths.stp_bridges.insert((ctx.host.clone(), name));
         }
     }
     Ok(())
 }
 
-pub fn list_own_loops(ctx: &Context) -> Result<Vec<RecordedLoop>> {
-    if !may_have_way_back(ctx)? {
+pub fn list_recorded_loops_through_this_host(ctx: &Context) -> Result<Vec<RecordedLoop>> {
+    if !may_have_recorded_path_back_to_host(ctx)? {
         return Ok(Vec::new());
     }
     let mut paths = read_tunnels_and_fabric(ctx.records.kv()?)?;
@@ -125,21 +129,21 @@ pub(crate) fn check_tunnel(
     before: Option<&TunnelRecord>,
     after: &TunnelRecord,
 ) -> Result<()> {
-    check_tunnel_ahead_of(ctx, before, after, &[])
+    reject_loop_ignoring_later_tunnels(ctx, before, after, &[])
 }
 
 /// Works like [`check_tunnel`], as if the `later` tunnels had no records yet.
-pub(crate) fn check_tunnel_ahead_of(
+pub(crate) fn reject_loop_ignoring_later_tunnels(
     ctx: &Context,
     before: Option<&TunnelRecord>,
     after: &TunnelRecord,
     later: &[&TunnelRecord],
 ) -> Result<()> {
-    let keeps_path = before.is_some_and(|before| has_same_path(before, after));
+    let keeps_path = before.is_some_and(|before| tunnel_records_forward_alike(before, after));
     if after.bridge.is_none()
         || keeps_path
-        || !may_have_way_back(ctx)?
-        || (before.is_none() && is_only_path(ctx, after)?)
+        || !may_have_recorded_path_back_to_host(ctx)?
+        || (before.is_none() && is_only_inter_host_path_of_its_bridge(ctx, after)?)
     {
         return Ok(());
     }
@@ -168,7 +172,7 @@ pub(crate) fn check_tunnel_ahead_of(
 }
 
 /// Fails if a tunnel of a file would close a loop with one of its `networks`, before either exists.
-pub fn check_tunnel_beside_networks(
+pub fn reject_tunnel_loop_with_planned_networks(
     ctx: &Context,
     record: TunnelRecord,
     networks: &[(&NetworkName, &NetworkSpec)],
@@ -177,7 +181,7 @@ pub fn check_tunnel_beside_networks(
     old_paths.set_tunnel(record);
     let mut paths = old_paths.clone();
     for (name, network) in networks {
-        paths.set_network(name, network);
+        paths.update_network_fabric_vlan(name, network);
     }
     match paths.find_new_loop(&old_paths, &ctx.host) {
         Some(found) => Err(tunnel_loop_error(&found)),
@@ -187,9 +191,14 @@ pub fn check_tunnel_beside_networks(
 
 /// Fails if a tunnel that a repair has just plugged in has closed a recorded loop. The probe has the
 /// last word, because VLANs or STP that were set by hand may keep that loop open.
-pub(crate) fn check_repaired_tunnel(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+pub(crate) fn probe_repaired_tunnel_for_recorded_loop(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<()> {
     if let Some(bridge) = &record.bridge
-        && list_own_loops(ctx)?.iter().any(|found| found.bridge == bridge.as_str())
+        && list_recorded_loops_through_this_host(ctx)?
+            .iter()
+            .any(|found| found.bridge == bridge.as_str())
     {
         send_probe_and_reject_loop(ctx, bridge)?;
     }
@@ -197,38 +206,38 @@ pub(crate) fn check_repaired_tunnel(ctx: &Context, record: &TunnelRecord) -> Res
 }
 
 /// Fails if the change of a network from `before` to `after` closes a loop. The store may have either.
-pub fn check_network(
+pub fn reject_network_change_closing_loop(
     ctx: &Context,
     name: &NetworkName,
     before: Option<&NetworkSpec>,
     after: &NetworkSpec,
 ) -> Result<()> {
-    if !enters_fabric(before, after) {
+    if !change_puts_new_vlan_on_fabric(before, after) {
         return Ok(());
     }
     let mut paths = read_tunnels_and_fabric(ctx.records.kv()?)?;
     paths.fabric_vlans.remove(name);
     let old_paths = paths.clone();
-    paths.set_network(name, after);
+    paths.update_network_fabric_vlan(name, after);
     reject_new_loop(&old_paths, &paths, &ctx.host)?;
-    reject_ports_beyond_probe(ctx, name, after, &paths)?;
+    reject_vlan_with_ports_on_two_other_hosts(ctx, name, after, &paths)?;
 
     if let Some(bridge) = &after.bridge
-        && paths.has_parallel_fabric_vlans(bridge)
+        && paths.has_several_fabric_vlans_on_bridge(bridge)
     {
         read_recorded_stp_bridges(ctx.records.kv()?, &mut paths)?;
-        reject_blocked_gateway(&paths, bridge)?;
+        reject_gateway_blocked_by_stp(&paths, bridge)?;
     }
     Ok(())
 }
 
 /// Fails if two other hosts have a port in the network's VLAN. They may lead to one switch, and only
 /// a probe from one of them would tell.
-fn reject_ports_beyond_probe(
+fn reject_vlan_with_ports_on_two_other_hosts(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
-    paths: &RecordedPaths,
+    paths: &RecordedLayer2Topology,
 ) -> Result<()> {
     let other_hosts = Vec::from_iter(paths.fabric_hosts.keys().filter(|host| **host != ctx.host));
     let Some((bridge, vlan)) = fabric_vlan_of(spec).filter(|_| other_hosts.len() > 1) else {
@@ -257,24 +266,27 @@ fn reject_ports_beyond_probe(
         "if they lead to different switches, keep the VLAN on one of them, repeat this command, and \
          give it back to the others",
     )
-    .with_hint(trunk_carrier_hint(name)))
+    .with_hint(format_carried_by_trunk_hint(name)))
 }
 
 /// Fails if STP, once this host's `bridge` runs it, would block a gateway. Recorded STP stays.
-pub(crate) fn check_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
-    if ctx.fabric_overlay().is_none() {
+pub(crate) fn reject_enabling_stp_if_it_blocks_gateway(
+    ctx: &Context,
+    bridge: &IfName,
+) -> Result<()> {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(());
     }
     let mut paths = read_tunnels_and_fabric(ctx.records.kv()?)?;
     read_recorded_stp_bridges(ctx.records.kv()?, &mut paths)?;
     if paths.stp_bridges.insert((ctx.host.clone(), bridge.clone())) {
-        reject_blocked_gateway(&paths, bridge)?;
+        reject_gateway_blocked_by_stp(&paths, bridge)?;
     }
     Ok(())
 }
 
-fn reject_blocked_gateway(paths: &RecordedPaths, bridge: &IfName) -> Result<()> {
-    let Some([first, second]) = paths.find_hosts_that_stp_parts(bridge) else {
+fn reject_gateway_blocked_by_stp(paths: &RecordedLayer2Topology, bridge: &IfName) -> Result<()> {
+    let Some([first, second]) = paths.find_host_pair_that_stp_would_cut_off(bridge) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
@@ -285,21 +297,21 @@ fn reject_blocked_gateway(paths: &RecordedPaths, bridge: &IfName) -> Result<()> 
     .with_hint("or give each VLAN its own --bridge"))
 }
 
-pub fn enters_fabric(before: Option<&NetworkSpec>, after: &NetworkSpec) -> bool {
+pub fn change_puts_new_vlan_on_fabric(before: Option<&NetworkSpec>, after: &NetworkSpec) -> bool {
     let place = fabric_vlan_of(after);
     place.is_some() && place != before.and_then(fabric_vlan_of)
 }
 
 /// Fails if `host` closes a loop by joining the fabric with `host_records`. The store may have them.
-pub fn check_join(
+pub fn reject_fabric_join_closing_loop(
     kv: &dyn Kv,
     host: &str,
     vtep: &VtepRecord,
     host_records: &KeyValueMap,
 ) -> Result<()> {
     let mut paths = read_tunnels_and_fabric(kv)?;
-    for (name, spec) in Registry::new(kv, host).readable_networks()? {
-        paths.set_network(&name, &spec);
+    for (name, spec) in Registry::new(kv, host).list_decodable_networks()? {
+        paths.update_network_fabric_vlan(&name, &spec);
     }
     let mut old_paths = paths.clone();
     old_paths.fabric_hosts.remove(host);
@@ -308,7 +320,7 @@ pub fn check_join(
     paths.fabric_hosts.insert(host.to_owned(), address);
     for (key, value) in host_records {
         if let Some((name, record)) = NetworkRecord::from_key_value(key, value) {
-            paths.set_network(&name, &record.spec);
+            paths.update_network_fabric_vlan(&name, &record.spec);
         } else if key.starts_with(&keys::one_host_tunnels_prefix(host))
             && let Ok(record) = decode::<TunnelRecord>(key, value)
         {
@@ -327,12 +339,16 @@ pub fn check_join(
     for bridge in stp_bridges {
         read_recorded_stp_bridges(kv, &mut paths)?;
         paths.stp_bridges.insert((host.to_owned(), bridge.clone()));
-        reject_blocked_gateway(&paths, &bridge)?;
+        reject_gateway_blocked_by_stp(&paths, &bridge)?;
     }
     Ok(())
 }
 
-fn reject_new_loop(before: &RecordedPaths, after: &RecordedPaths, host: &str) -> Result<()> {
+fn reject_new_loop(
+    before: &RecordedLayer2Topology,
+    after: &RecordedLayer2Topology,
+    host: &str,
+) -> Result<()> {
     let found = after.find_new_loop(before, host);
     found.map_or(Ok(()), |found| Err(loop_error(&found)))
 }
@@ -352,7 +368,7 @@ fn tunnel_loop_error(found: &Loop<'_>) -> Error {
             "the fabric carries VLAN {}, so give the tunnel a --trunk without it",
             found.vlan
         ))
-        .with_hint(trunk_carrier_hint(network))
+        .with_hint(format_carried_by_trunk_hint(network))
 }
 
 fn list_remedies(found: &Loop<'_>) -> Vec<String> {
@@ -375,6 +391,6 @@ fn list_remedies(found: &Loop<'_>) -> Vec<String> {
             "take VLAN {vlan} off the tunnels of all hosts, as on `{}`: {removal}",
             tunnel.host
         ),
-        trunk_carrier_hint(network),
+        format_carried_by_trunk_hint(network),
     ]
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_exec::tunnel_firewall::{delete_table, write_table};
-use netpipe_lookup::peer_paths::find_current_paths;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
 use netpipe_plan::tunnel_firewall::build_tunnel_table;
 use netpipe_registry::record::format_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
@@ -40,11 +40,11 @@ pub fn sync_table_or_warn(ctx: &Context) {
 }
 
 /// Warns if the kernel cannot keep strangers out of this tunnel.
-pub(crate) fn warn_if_unsupported(ctx: &Context, record: &TunnelRecord) {
+pub(crate) fn warn_if_kernel_cannot_filter_vxlan_peers(ctx: &Context, record: &TunnelRecord) {
     let needs_table = record.encap.kind == TunnelKind::Vxlan && !record.ovs;
     if needs_table
         && matches!(read_table(ctx, NftReadScope::Table), Ok(None))
-        && record.has_listed_peers()
+        && record.is_not_multicast_tunnel()
     {
         ctx.warn(format!(
             "the kernel lacks CONFIG_NF_TABLES_INET, so `{}` accepts packets from any host",
@@ -55,18 +55,18 @@ pub(crate) fn warn_if_unsupported(ctx: &Context, record: &TunnelRecord) {
 
 /// Records the new interface of the tunnels whose address has moved into or out of a bridge. The
 /// caller must hold no lock.
-pub(crate) fn follow_moved_addresses_or_warn(ctx: &Context) {
-    if let Err(error) = follow_moved_addresses(&ctx.to_uninterruptible()) {
+pub(crate) fn update_underlay_interfaces_or_warn(ctx: &Context) {
+    if let Err(error) = update_recorded_underlay_interfaces(&ctx.to_uninterruptible()) {
         ctx.warn(format!("{error}; run `netpipe check --repair`"));
     }
 }
 
-fn follow_moved_addresses(ctx: &Context) -> Result<()> {
+fn update_recorded_underlay_interfaces(ctx: &Context) -> Result<()> {
     let registry = ctx.registry()?;
     let netlink = &mut ctx.open_host_netlink()?;
     let mut has_changed = false;
     for listed in registry.tunnels()? {
-        if find_current_paths(netlink, &listed)?.paths == listed.paths {
+        if compare_recorded_paths_with_routes(netlink, &listed)?.paths == listed.paths {
             continue;
         }
 
@@ -75,7 +75,7 @@ fn follow_moved_addresses(ctx: &Context) -> Result<()> {
         if let Some(record) =
             record.filter(|record| !record.is_unfinished() && record.replaces.is_none())
         {
-            let paths = find_current_paths(netlink, &record)?.paths;
+            let paths = compare_recorded_paths_with_routes(netlink, &record)?.paths;
             registry.update_record(&record, &TunnelRecord { paths, ..record.clone() })?;
             has_changed = true;
         }
@@ -90,7 +90,8 @@ fn follow_moved_addresses(ctx: &Context) -> Result<()> {
 pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
     let name = intern_table_name(ctx.store_id()?);
     let owner = format_owner_mark(Some(ctx.store_id()?), &ctx.host);
-    let desired = build_tunnel_table(name, owner.clone(), &list_records_with_paths(ctx)?);
+    let desired =
+        build_tunnel_table(name, owner.clone(), &list_tunnels_with_underlay_interfaces(ctx)?);
 
     Ok(match (read_table(ctx, NftReadScope::ChainsAndSets)?, desired) {
         (None, desired) => desired.map(TableChange::Create),
@@ -107,12 +108,14 @@ pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
 
 /// Lists the records and those that they replace. A record of 0.6.0 has no paths until its first
 /// repair, and must not be cut off by a command for another tunnel.
-fn list_records_with_paths(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+fn list_tunnels_with_underlay_interfaces(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     let mut records = Vec::new();
     for stored in ctx.registry()?.tunnels()? {
-        for mut record in stored.current_and_replaced().cloned() {
-            if record.remotes().any(|peer| record.path_to(peer).is_none()) {
-                record.paths = find_current_paths(&mut ctx.open_host_netlink()?, &record)?.paths;
+        for mut record in stored.this_and_replaced_tunnel_record().cloned() {
+            if record.remotes().any(|peer| record.allowed_egress_path_to_peer(peer).is_none()) {
+                record.paths =
+                    compare_recorded_paths_with_routes(&mut ctx.open_host_netlink()?, &record)?
+                        .paths;
             }
             records.push(record);
         }

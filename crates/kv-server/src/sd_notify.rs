@@ -8,15 +8,15 @@ pub(super) fn has_notify_socket() -> bool {
 }
 
 pub(super) fn send_ready() {
-    send_state("READY=1");
+    send_systemd_notify_message("READY=1");
 }
 
 pub(super) fn send_stopping() {
-    send_state("STOPPING=1");
+    send_systemd_notify_message("STOPPING=1");
 }
 
 /// Sends `state` to systemd, if `NOTIFY_SOCKET` is set. Failures are ignored.
-fn send_state(state: &str) {
+fn send_systemd_notify_message(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };

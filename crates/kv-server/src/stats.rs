@@ -122,7 +122,7 @@ pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 
 /// Counts the operations of a request. A request with several operations also counts as a
 /// transaction.
-pub fn count_txn_and_its_ops(responses: &[OpResponse]) {
+pub fn increment_txn_and_op_metrics(responses: &[OpResponse]) {
     increment_op_counters(responses);
     if count_ops(responses) > 1 {
         TXN_COUNT.add(1);

@@ -10,7 +10,7 @@ use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Returns whether `mark` is the owner mark of a bridge that netpipe has created.
-pub fn is_bridge_owner_mark(mark: &str) -> bool {
+pub fn is_mark_of_netpipe_created_bridge(mark: &str) -> bool {
     mark == PERMANENT_BRIDGE_OWNER_MARK || is_auto_bridge_mark(mark)
 }
 
@@ -32,7 +32,7 @@ impl RequestedBridge {
 
     /// Returns the bridge's `nf_call_*` flags, which say which netfilter families see its frames.
     /// For a bridge that is yet to be created, all flags are off.
-    pub fn nf_call_flags(&self) -> BridgeNfCallFlags {
+    pub fn bridge_netfilter_call_flags(&self) -> BridgeNfCallFlags {
         match self {
             Self::Existing(link) => link.nf_call,
             Self::Missing(_) => BridgeNfCallFlags::default(),
@@ -74,7 +74,7 @@ impl AttachPoint {
     pub fn host_link(&self) -> Option<&Link> {
         match self {
             Self::Bridge(RequestedBridge::Existing(link)) | Self::Nic(_, link) => Some(link),
-            Self::OnNic(nic) => Some(nic.topmost_existing_link()),
+            Self::OnNic(nic) => Some(nic.existing_inner_vlan_link_or_nic()),
             Self::Ovs(bridge) => bridge.link.as_ref(),
             Self::Bridge(RequestedBridge::Missing(_))
             | Self::Router(_)

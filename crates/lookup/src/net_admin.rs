@@ -26,24 +26,25 @@ impl ContainerProcessSelector {
     /// sidecar, has `NET_ADMIN`. This may scan all of `/proc`.
     pub fn has_net_admin(&self) -> bool {
         self.main_pid.is_some_and(has_net_admin_in_bounding_set)
-            || list_all_host_pids()
-                .any(|pid| self.contains_pid(pid) && self.was_granted_net_admin(pid))
+            || list_all_host_pids().any(|pid| {
+                self.is_pid_in_container_netns(pid) && self.did_runtime_grant_net_admin_to_pid(pid)
+            })
     }
 
-    fn contains_pid(&self, pid: u32) -> bool {
+    fn is_pid_in_container_netns(&self, pid: u32) -> bool {
         netns::inode_at_path(&build_proc_path(pid, "ns/net")) == Some(self.netns_inode)
     }
 
     /// Returns whether a container runtime started this process with `NET_ADMIN`. Other processes
     /// do not count: an administrator's `nsenter` has every capability, and so does a sandbox in
     /// its own user namespace.
-    fn was_granted_net_admin(&self, pid: u32) -> bool {
+    fn did_runtime_grant_net_admin_to_pid(&self, pid: u32) -> bool {
         let status = fs::read_to_string(build_proc_path(pid, "status")).unwrap_or_default();
         let Some(parent) = parse_parent_pid(&status) else {
             return false;
         };
         // A process that a runtime has started has its parent outside the network namespace.
-        if self.contains_pid(parent) {
+        if self.is_pid_in_container_netns(parent) {
             return false;
         }
         if is_init_of_container(&status) && has_net_admin_in_bounding_set(pid) {

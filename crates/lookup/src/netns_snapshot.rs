@@ -66,7 +66,7 @@ impl NetnsSnapshot {
                 is_self_managed: false,
             };
 
-            snapshot.drop_entries_of_missing_links();
+            snapshot.forget_ips_and_routes_of_gone_links();
             if snapshot.links.iter().any(|link| link.has_qdisc) {
                 snapshot.qdiscs = qdisc::list(&mut netlink).or_fail_with(error_message)?;
             }
@@ -85,7 +85,7 @@ impl NetnsSnapshot {
     ///
     /// The kernel may delete a link between two dumps, for example when its peer's namespace is
     /// destroyed, which is why links are dumped last.
-    fn drop_entries_of_missing_links(&mut self) {
+    fn forget_ips_and_routes_of_gone_links(&mut self) {
         let links: HashSet<u32> = self.links.iter().map(|link| link.index).collect();
         // Keep entries with interface index 0: blackhole routes and multipath routes have no single
         // interface.
@@ -108,7 +108,7 @@ impl NetnsSnapshot {
         self.policy.routes.retain(|entry| entry.route.link != index);
     }
 
-    pub fn add_planned_route(&mut self, route: &Route, dev: &IfName) {
+    pub fn add_route_to_snapshot(&mut self, route: &Route, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
             let route = route.clone();
             self.routes.push(Route { link, ..route });
@@ -117,7 +117,7 @@ impl NetnsSnapshot {
 
     /// Reserves the first `count` names from `eth0` up, by adding placeholder links. An engine will
     /// give those names to its own networks, which it may connect last.
-    pub fn reserve_engine_ifnames(&mut self, count: u32) {
+    pub fn add_placeholder_eth_links_to_snapshot(&mut self, count: u32) {
         for name in (0..count).map(IfName::eth_numbered) {
             if self.link(&name).is_none() {
                 let name = name.to_string();
@@ -126,7 +126,7 @@ impl NetnsSnapshot {
         }
     }
 
-    pub fn add_planned_table_route(&mut self, route: &NonMainTableRoute, dev: &IfName) {
+    pub fn add_non_main_route_to_snapshot(&mut self, route: &NonMainTableRoute, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
             let mut route = route.clone();
             route.route.link = link;
@@ -157,7 +157,7 @@ impl NetnsSnapshot {
         self.links.iter().any(|link| link.ipv6)
     }
 
-    pub fn root_qdisc(&self, index: u32) -> RootQdiscOwnership {
+    pub fn classify_root_qdisc_owner(&self, index: u32) -> RootQdiscOwnership {
         qdisc::classify_root_qdisc_ownership(&self.qdiscs, index)
     }
 
@@ -192,7 +192,7 @@ impl NetnsSnapshot {
     ///
     /// Unless `allow_same_subnet` is set, also rejects an address whose subnet another interface
     /// already routes. Accepts every address if the container manages its own network.
-    pub fn check_address_free(
+    pub fn reject_address_or_subnet_in_use(
         &self,
         address: IpNetwork,
         dev: &IfName,

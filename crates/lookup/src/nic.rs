@@ -55,7 +55,7 @@ impl ParentNic {
     }
 
     /// Returns the innermost VLAN link that exists, or else the NIC.
-    pub fn topmost_existing_link(&self) -> &Link {
+    pub fn existing_inner_vlan_link_or_nic(&self) -> &Link {
         let vlan_link = self.vlans.iter().rev().find_map(|vlan| vlan.existing_link.as_ref());
         vlan_link.unwrap_or(&self.link)
     }
@@ -190,12 +190,13 @@ impl HostShimKernelState {
         // NIC may have its name now.
         let is_on_parent =
             |link: &Link| parent.as_ref().is_none_or(|parent| link.peer == Some(parent.index));
-        let complete =
-            existing.as_ref().filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
+        let complete = existing
+            .as_ref()
+            .filter(|link| shim.is_link_marked_as_host_shim(link) && is_on_parent(link));
         let is_fully_configured = complete.is_some();
         let routes = match complete {
             None => Vec::new(),
-            Some(link) => list_direct_routes(netlink, link.index)?,
+            Some(link) => list_link_routes_without_gateway(netlink, link.index)?,
         };
         let has_ipv4 = nic_addresses.iter().any(IpNetwork::is_ipv4);
         let mut routed_ips = Vec::new();
@@ -236,7 +237,10 @@ impl HostShimKernelState {
     }
 }
 
-fn list_direct_routes(netlink: &mut NetlinkSocket, index: u32) -> Result<Vec<route::Route>> {
+fn list_link_routes_without_gateway(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+) -> Result<Vec<route::Route>> {
     let mut routes =
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
     routes.retain(|route| route.link == index && route.gateway.is_none());

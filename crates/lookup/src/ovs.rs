@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
     IfName, LinkKind, LinkSpec, OvsDatapath, OvsdbRemote, TunnelKind, VLAN_TAG_BYTES,
-    has_ovs_prefix,
+    name_starts_with_ovs,
 };
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -81,9 +81,9 @@ fn may_be_ovs_bridge(
 ) -> bool {
     match (spec.kind, host_link) {
         (Some(LinkKind::Ovs), _) => true,
-        (None, None) => has_ovs_prefix(&spec.name),
+        (None, None) => name_starts_with_ovs(&spec.name),
         (None, Some(link)) => {
-            may_be_internal_port(link) && is_db_given_or_present(options.configured_address)
+            is_openvswitch_or_tun_link(link) && is_db_given_or_present(options.configured_address)
         }
         (Some(_), _) => false,
     }
@@ -128,7 +128,7 @@ pub fn resolve_link_spec_as_bridge(
     Ok(Some(OvsBridge {
         db,
         name: name.clone(),
-        datapath_type: resolve_datapath_type(&facts)?,
+        datapath_type: existing_or_default_datapath_type(&facts)?,
         row: facts.bridge,
         link: host_link.cloned(),
         mtu: link_mtu.into_iter().chain(tunnel_mtu).min(),
@@ -175,12 +175,12 @@ pub fn interface_type_to_tunnel_kind(kind: &str) -> Option<TunnelKind> {
 
 /// Returns whether the link may be a bridge's own port, in the kernel datapath (`openvswitch`) or
 /// the userspace datapath (`tun`).
-pub fn may_be_internal_port(link: &Link) -> bool {
+pub fn is_openvswitch_or_tun_link(link: &Link) -> bool {
     matches!(link.kind.as_deref(), Some("openvswitch" | "tun"))
 }
 
 /// Returns the bridge's datapath type, or the type to use if the bridge is yet to be created.
-fn resolve_datapath_type(facts: &OvsBridgeQueryResult) -> Result<Option<String>> {
+fn existing_or_default_datapath_type(facts: &OvsBridgeQueryResult) -> Result<Option<String>> {
     match &facts.bridge {
         Some(bridge) => Ok(Some(bridge.datapath_type.clone()).filter(|kind| !kind.is_empty())),
         None => choose_datapath_type(facts, None),

@@ -30,19 +30,19 @@ pub struct Detour {
 }
 
 /// Compares a tunnel's recorded paths with the host's routes. A peer without a route keeps its path.
-pub fn find_current_paths(
+pub fn compare_recorded_paths_with_routes(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<CurrentPeerPaths> {
     let mut current = CurrentPeerPaths::default();
-    if !record.has_listed_peers() {
+    if !record.is_not_multicast_tunnel() {
         return Ok(current);
     }
 
     let mut host = HostView { netlink, links: BTreeMap::new(), addresses: None };
     for peer in record.remotes() {
-        let recorded = record.path_to(peer);
-        let Some((links, source)) = host.find_route(record, peer)? else {
+        let recorded = record.allowed_egress_path_to_peer(peer);
+        let Some((links, source)) = host.find_egress_links_and_source_ip(record, peer)? else {
             current.paths.extend(recorded.cloned());
             continue;
         };
@@ -55,8 +55,8 @@ pub fn find_current_paths(
             continue;
         }
 
-        let route = host.describe_route(record, peer, &links, source)?;
-        let path = choose_path(peer, recorded, &route);
+        let route = host.classify_route_to_peer(record, peer, &links, source)?;
+        let path = choose_recorded_or_routed_peer_path(peer, recorded, &route);
         let is_detour = |link: &String| path.as_ref().is_none_or(|path| !path.allows(link));
         if let Some(route_link) = route.links.into_iter().find(is_detour) {
             current.detours.push(Detour {
@@ -85,7 +85,11 @@ struct PeerRoute {
     is_unbound: bool,
 }
 
-fn choose_path(peer: IpAddr, recorded: Option<&PeerPath>, route: &PeerRoute) -> Option<PeerPath> {
+fn choose_recorded_or_routed_peer_path(
+    peer: IpAddr,
+    recorded: Option<&PeerPath>,
+    route: &PeerRoute,
+) -> Option<PeerPath> {
     let mut routed_path = PeerPath { peer, links: route.links.clone(), address: route.address };
     if route.is_unbound {
         routed_path.links.clear();
@@ -119,20 +123,22 @@ impl HostView<'_> {
         if let Some(link) = self.links.get(&index) {
             return Ok(link.clone());
         }
-        let link = link::get_by_index(self.netlink, index).or_fail_with(format_lookup_error)?;
+        let link =
+            link::get_by_index(self.netlink, index).or_fail_with(underlay_lookup_failed_message)?;
         self.links.insert(index, link.clone());
         Ok(link)
     }
 
     /// Returns the interfaces and the source address of the tunnel's packets to `peer`.
-    fn find_route(
+    fn find_egress_links_and_source_ip(
         &mut self,
         record: &TunnelRecord,
         peer: IpAddr,
     ) -> Result<Option<(Vec<Link>, Option<IpAddr>)>> {
         let source = record.fixed_source_ip();
         let route = if let Some(dev) = &record.dev {
-            let dev = link::find(self.netlink, dev.as_str()).or_fail_with(format_lookup_error)?;
+            let dev = link::find(self.netlink, dev.as_str())
+                .or_fail_with(underlay_lookup_failed_message)?;
             let Some(dev) = dev else {
                 return Ok(None);
             };
@@ -148,8 +154,10 @@ impl HostView<'_> {
 
         let mut indexes = BTreeSet::from([route.link]);
         if record.dev.is_none() {
-            let next_hops = route_get::list_multipath_links(self.netlink, source, peer)
-                .or_else(|_| route_get::list_multipath_links(self.netlink, None, peer));
+            let next_hops =
+                route_get::list_multipath_next_hop_ifindexes(self.netlink, source, peer).or_else(
+                    |_| route_get::list_multipath_next_hop_ifindexes(self.netlink, None, peer),
+                );
             indexes.extend(next_hops.unwrap_or_default());
         }
 
@@ -161,7 +169,7 @@ impl HostView<'_> {
         Ok((!links.is_empty()).then_some((links, source.or(route.source))))
     }
 
-    fn describe_route(
+    fn classify_route_to_peer(
         &mut self,
         record: &TunnelRecord,
         peer: IpAddr,
@@ -170,7 +178,9 @@ impl HostView<'_> {
     ) -> Result<PeerRoute> {
         let addresses = match &mut self.addresses {
             Some(addresses) => addresses,
-            empty => empty.insert(addr::list(self.netlink).or_fail_with(format_lookup_error)?),
+            empty => {
+                empty.insert(addr::list(self.netlink).or_fail_with(underlay_lookup_failed_message)?)
+            }
         };
         let local = record.encap.local;
         let on_link = || {
@@ -185,7 +195,7 @@ impl HostView<'_> {
             None => None,
         };
         // Only an explicit `--local` frees a tunnel from what may be a VPN.
-        let may_use_vpn = !links.iter().all(is_plain_uplink);
+        let may_use_vpn = !links.iter().all(is_unencrypted_link_kind);
         let is_routed_address = (record.chosen_local.is_none() || !may_use_vpn)
             && record.dev.is_none()
             && address.is_none()
@@ -196,12 +206,12 @@ impl HostView<'_> {
         let belongs_to_route = |link: &Link| {
             is_routes_source
                 || is_loopback_or_dummy(link)
-                || (record.chosen_local.is_none() && is_plain_uplink(link))
+                || (record.chosen_local.is_none() && is_unencrypted_link_kind(link))
         };
         let has_master = links.iter().any(|link| link.master.is_some());
         Ok(PeerRoute {
             links: links.iter().map(|link| link.name.clone()).collect(),
-            mixes_vpn_and_uplink: may_use_vpn && links.iter().any(is_plain_uplink),
+            mixes_vpn_and_uplink: may_use_vpn && links.iter().any(is_unencrypted_link_kind),
             address,
             is_at_home: is_in_subnet || local_link.as_ref().is_some_and(belongs_to_route),
             // The firewall sees the packets of a VRF's port leave through the VRF.
@@ -211,7 +221,7 @@ impl HostView<'_> {
 }
 
 /// Returns whether the link is a NIC, or of a kind that encrypts nothing.
-fn is_plain_uplink(link: &Link) -> bool {
+fn is_unencrypted_link_kind(link: &Link) -> bool {
     matches!(
         link.kind.as_deref(),
         None | Some(
@@ -232,13 +242,13 @@ fn is_loopback_or_dummy(link: &Link) -> bool {
     link.name == "lo" || link.kind.as_deref() == Some("dummy")
 }
 
-fn format_lookup_error() -> String {
+fn underlay_lookup_failed_message() -> String {
     "cannot look up the underlay".into()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, PeerPath, PeerRoute, choose_path};
+    use super::{IpAddr, PeerPath, PeerRoute, choose_recorded_or_routed_peer_path};
 
     fn ip(last: u8) -> IpAddr {
         IpAddr::from([100, 70, 0, last])
@@ -267,8 +277,13 @@ mod tests {
         for (old, new) in addresses.into_iter().flat_map(|old| addresses.map(|new| (old, new))) {
             for is_at_home in [false, true] {
                 let recorded = path("vpn0", old);
-                let choose =
-                    |link| choose_path(ip(2), Some(&recorded), &route(link, new, is_at_home));
+                let choose = |link| {
+                    choose_recorded_or_routed_peer_path(
+                        ip(2),
+                        Some(&recorded),
+                        &route(link, new, is_at_home),
+                    )
+                };
 
                 assert_eq!(choose("vpn0"), Some(path("vpn0", new)));
                 let link = if old.is_some() && old == new { "eth0" } else { "vpn0" };
@@ -286,14 +301,17 @@ mod tests {
             ("vpn0", "eth0 vpn0", true, "vpn0"),
         ] {
             let route = PeerRoute { mixes_vpn_and_uplink, ..route(links, None, true) };
-            let chosen = choose_path(ip(2), Some(&path(recorded, Some(1))), &route);
+            let chosen =
+                choose_recorded_or_routed_peer_path(ip(2), Some(&path(recorded, Some(1))), &route);
             assert_eq!(chosen.unwrap().links, path(expected, None).links);
         }
     }
 
     #[test]
     fn a_first_path_is_not_chosen_while_the_host_is_elsewhere() {
-        let choose = |is_at_home| choose_path(ip(2), None, &route("eth0", None, is_at_home));
+        let choose = |is_at_home| {
+            choose_recorded_or_routed_peer_path(ip(2), None, &route("eth0", None, is_at_home))
+        };
         assert_eq!(choose(true), Some(path("eth0", None)));
         assert_eq!(choose(false), None);
     }

@@ -3,7 +3,7 @@
 //!
 //! A container may exit at any moment and its PID be reused, so netpipe keeps `/proc/<PID>` open,
 //! and checks that the process is the container's. Start at `ResolvedTarget::resolve`.
-//! `from_sandbox` and `find_by_netns_cookie` do without the engine, which may itself be waiting for
+//! `from_engine_netns_path_or_pid` and `find_by_netns_cookie` do without the engine, which may itself be waiting for
 //! netpipe.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -82,7 +82,7 @@ impl ResolvedTarget {
             Target::Container(name) => {
                 return Self::resolve_container(name, connect_engine, wait, while_waiting);
             }
-            Target::Host => return Self::in_host_netns(target),
+            Target::Host => return Self::new_target_in_host_netns(target),
             Target::Pid(pid) => {
                 let process = PinnedProcDir::open(*pid)?;
                 (process.open_netns()?, Some(process))
@@ -121,7 +121,7 @@ impl ResolvedTarget {
     }
 
     /// Resolves a container whose namespace, `sandbox`, is already known from its engine.
-    pub fn from_sandbox(
+    pub fn from_engine_netns_path_or_pid(
         target: &Target,
         sandbox: &Target,
         wait: &ContainerWaitOptions,
@@ -140,7 +140,8 @@ impl ResolvedTarget {
         let sandbox = netns_path_to_target(path)?;
 
         let resolved_target =
-            Self::from_sandbox(target, &sandbox, &ContainerWaitOptions::default()).ok()?;
+            Self::from_engine_netns_path_or_pid(target, &sandbox, &ContainerWaitOptions::default())
+                .ok()?;
         // The file or PID may have come to mean another namespace since the search, so the cookie
         // is checked again.
         (resolved_target.netns.cookie().ok()? == cookie).then_some(resolved_target)
@@ -148,7 +149,7 @@ impl ResolvedTarget {
 
     /// Resolves to the host's own namespace: for the host as a target, or for a link that an engine
     /// will move into the container.
-    pub fn in_host_netns(target: &Target) -> Result<Self> {
+    pub fn new_target_in_host_netns(target: &Target) -> Result<Self> {
         Ok(Self::from_netns(target, Netns::current()?))
     }
 
@@ -158,7 +159,8 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
-        let mut engine = connect_engine().map_err(|error| add_netns_prefix_hint(name, error))?;
+        let mut engine =
+            connect_engine().map_err(|error| hint_netns_syntax_if_namespace_exists(name, error))?;
         let mut lookup = engine.find_container_with_side_task(name, &wait.interrupt, while_waiting);
 
         // With `--wait`, a container that is stopped or does not exist yet may still turn up.
@@ -173,7 +175,8 @@ impl ResolvedTarget {
             lookup = engine.wait_until_container_runs(name, timeout, &wait.interrupt);
         }
 
-        let container = lookup.map_err(|error| add_netns_prefix_hint(name, error))?;
+        let container =
+            lookup.map_err(|error| hint_netns_syntax_if_namespace_exists(name, error))?;
         Self::from_container(&mut engine, container, &wait.interrupt)
     }
 
@@ -188,7 +191,7 @@ impl ResolvedTarget {
                 .with_hint("start it; `netpipe attach --wait` waits for it"));
         };
 
-        let process = pin_container_process(engine, &container, pid, interrupt)?;
+        let process = open_verified_container_proc_dir(engine, &container, pid, interrupt)?;
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
             // A one-off container (`docker compose run`) gets the permissions of its Compose
@@ -203,7 +206,7 @@ impl ResolvedTarget {
             // A host name that the engine made up from the id is left out.
             hostname: container
                 .hostname
-                .filter(|hostname| !is_default_hostname(hostname, &container.id)),
+                .filter(|hostname| !is_hostname_empty_or_container_id(hostname, &container.id)),
             container: Some(container.id),
             engine: Some(engine.socket_path_on_host()),
             described_in: engine.containers_dir(),
@@ -256,11 +259,13 @@ impl ResolvedTarget {
     }
 
     /// Returns the prefix of a printed command that runs in the target's namespace.
-    pub fn nsenter_prefix(&self) -> NsenterPrefix {
+    pub fn build_nsenter_command_prefix(&self) -> NsenterPrefix {
         let path = match (&self.process, self.netns_path()) {
             (Some(process), _) => format!("/proc/{}/ns/net", process.pid()),
             (None, Some(path)) => path.display().to_string(),
-            (None, None) if self.target == Target::Host => return NsenterPrefix::for_shell(),
+            (None, None) if self.target == Target::Host => {
+                return NsenterPrefix::for_calling_shells_netns();
+            }
             (None, None) => self.target.to_string(),
         };
         NsenterPrefix::for_path(&path)
@@ -278,7 +283,7 @@ impl ResolvedTarget {
 
     /// Returns a descriptor to poll for the target's end. It watches the target's process if there
     /// is one, and otherwise the directory of its namespace file.
-    pub fn watch_for_exit(&self) -> std::io::Result<TargetExitWatch> {
+    pub fn open_pollable_exit_watch(&self) -> std::io::Result<TargetExitWatch> {
         if let Some(process) = &self.process {
             return watch::open_pidfd(process.pid()).map(TargetExitWatch::Process);
         }
@@ -342,7 +347,7 @@ impl AsFd for TargetExitWatch {
 /// itself is not followed, because it is what names the namespace.
 pub fn canonicalize_netns_path(target: &Target) -> Target {
     if let Target::Path(path) = target
-        && let Some(canonical) = parse_canonical_path(path)
+        && let Some(canonical) = canonicalize_dir_of_netns_path(path)
     {
         return canonical;
     }
@@ -360,7 +365,7 @@ fn netns_path_to_target(path: PathBuf) -> Option<Target> {
     Some(Target::Path(path))
 }
 
-fn parse_canonical_path(path: &Path) -> Option<Target> {
+fn canonicalize_dir_of_netns_path(path: &Path) -> Option<Target> {
     let directory = path.parent()?;
     let name = path.file_name()?;
     let canonical = directory.canonicalize().ok()?.join(name);
@@ -382,13 +387,13 @@ const SHORT_CONTAINER_ID_LEN: usize = 12;
 const FULL_CONTAINER_ID_LEN: usize = 64;
 
 /// Returns whether the user has set no hostname. Engines then use the start of the container's id.
-fn is_default_hostname(hostname: &str, container_id: &str) -> bool {
+fn is_hostname_empty_or_container_id(hostname: &str, container_id: &str) -> bool {
     hostname.is_empty()
         || (hostname.len() >= SHORT_CONTAINER_ID_LEN && container_id.starts_with(hostname))
 }
 
 /// Suggests `netns:NAME` if the container was not found, but a network namespace has that name.
-fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
+fn hint_netns_syntax_if_namespace_exists(name: &str, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
     if is_unknown && Path::new(NETNS_DIR).join(name).exists() {
         error.replace_hints(format!("for the network namespace of that name, write `netns:{name}`"))
@@ -399,7 +404,7 @@ fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
 
 /// Opens a container's main process. Fails if the engine runs in a VM, whose PIDs are not this
 /// host's, or if the PID has been reused.
-fn pin_container_process(
+fn open_verified_container_proc_dir(
     engine: &mut EngineClient,
     container: &Container,
     pid: u32,

@@ -68,7 +68,7 @@ pub fn resolve_for_tunnel_spec(
     }
 
     let dev_index = dev.as_ref().map(|dev| dev.index);
-    let route = match (spec.first_destination(), spec.group) {
+    let route = match (spec.remote_ip_or_absent_host_fallback(), spec.group) {
         (Some(remote), _) => Some(find_route_to_remote(netlink, remote, dev.as_ref())?),
         // A multicast group is reached through the device. The route is needed only for the source
         // address.
@@ -89,7 +89,7 @@ pub fn resolve_for_tunnel_spec(
     let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
 
     let route_source = route.and_then(|route| route.source);
-    check_geneve_source(spec, route_source)?;
+    reject_geneve_source_unlike_route(spec, route_source)?;
     Ok(UnderlayInterface {
         local: spec.local.or(route_source),
         link: link.name,
@@ -145,7 +145,7 @@ fn find_route_to_remote(
 
 /// Rejects a `--local` address for Geneve that differs from the route's source address, because the
 /// kernel always sends Geneve packets from the route's source address.
-fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
+fn reject_geneve_source_unlike_route(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
     match (spec.local, source) {
         (Some(local), Some(source)) if spec.kind == TunnelKind::Geneve && local != source => {
             Err(Error::usage(format!(
@@ -166,12 +166,12 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
 fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
         Some(alias) => alias == record.owner_mark(),
-        None => link.group == record.creation_group(),
+        None => link.group == record.interface_group_marking_new_link(),
     }
 }
 
 /// Reads the kernel's state of each of a tunnel's links, in the order of
-/// [`TunnelRecord::per_link_records`].
+/// [`TunnelRecord::split_into_record_per_link`].
 pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -179,7 +179,7 @@ pub fn read_kernel_state_per_tunnel_link(
     // Each per-link record describes a tunnel with a single link, so reading its first link reads
     // all of it.
     record
-        .per_link_records()
+        .split_into_record_per_link()
         .iter()
         .map(|link_record| read_first_tunnel_link_state(netlink, link_record))
         .collect()
@@ -197,7 +197,7 @@ pub fn read_first_tunnel_link_state(
         ..TunnelKernelState::default()
     };
 
-    if let Some(dev) = record.bound_dev() {
+    if let Some(dev) = record.bound_underlay_device() {
         let host_link = link::find(netlink, dev.as_str()).or_fail_with(error_message)?;
         state.dev = host_link.map(|host_link| host_link.index);
     }
@@ -213,17 +213,18 @@ pub fn read_first_tunnel_link_state(
         return Ok(state);
     };
     if !was_link_created_for_tunnel(record, &link) {
-        return Err(foreign_link_error(&link));
+        return Err(link_name_taken_by_non_tunnel_error(&link));
     }
 
     state.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(error_message)?;
-    read_link_config(netlink, record, &link, &mut state).or_fail_with(error_message)?;
+    read_tunnel_ips_routes_vlans_peers(netlink, record, &link, &mut state)
+        .or_fail_with(error_message)?;
     Ok(state)
 }
 
 /// Fills in the addresses, routes, VLANs and peers of the tunnel's `link`. The caller must have
 /// looked up `state.bridge` already.
-fn read_link_config(
+fn read_tunnel_ips_routes_vlans_peers(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     link: &Link,
@@ -258,7 +259,7 @@ fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
     Err(error.with_hint("see `netpipe bridge list`"))
 }
 
-pub fn foreign_link_error(link: &Link) -> Error {
+pub fn link_name_taken_by_non_tunnel_error(link: &Link) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!(
         "link `{}` already exists as a {kind}, and is not this tunnel",
@@ -306,7 +307,8 @@ fn find_route_source_ip(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> O
     let link = link::get_by_index(netlink, route.link).ok()??;
 
     // A multicast group is reached through `--dev`.
-    let is_on_path = !record.has_listed_peers() || record.path_to(remote)?.allows(&link.name);
+    let is_on_path = !record.is_not_multicast_tunnel()
+        || record.allowed_egress_path_to_peer(remote)?.allows(&link.name);
     route.source.filter(|_| is_on_path && !route.is_local)
 }
 

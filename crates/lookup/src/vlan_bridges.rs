@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::attach_point::is_bridge_owner_mark;
+use crate::attach_point::is_mark_of_netpipe_created_bridge;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanId, VlanSet};
 use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
@@ -77,7 +77,7 @@ fn read_bridges_and_notrack_ports(
     for bridge in bridges.iter_mut().filter(|bridge| !bridge.ports.is_empty()) {
         for family in IpFamily::ALL {
             if is_br_netfilter_on_for_vlans()
-                || firewall.has_stateful_rules(&bridge.link.name, family)?
+                || firewall.does_bridge_filtering_need_conntrack(&bridge.link.name, family)?
             {
                 bridge.tracked.push(family);
             }
@@ -136,7 +136,7 @@ impl BridgeVlanUsage {
         };
         let netpipe_link_indexes =
             BTreeSet::from_iter(links.iter().filter(has_netpipe_mark).map(|link| link.index));
-        let owns_bridge = bridge.alias.as_deref().is_some_and(is_bridge_owner_mark);
+        let owns_bridge = bridge.alias.as_deref().is_some_and(is_mark_of_netpipe_created_bridge);
 
         let mut usage = Self::default();
         for member in members {
@@ -153,7 +153,7 @@ impl BridgeVlanUsage {
     }
 
     /// Returns which frames are exempt on a port whose untagged frames belong to `vlan`, if any.
-    fn choose_exemption(&self, vlan: VlanId) -> Option<ConntrackExemptionScope> {
+    fn choose_conntrack_exemption_for_vlan(&self, vlan: VlanId) -> Option<ConntrackExemptionScope> {
         if !self.host.contains(vlan) {
             return Some(ConntrackExemptionScope::All);
         }
@@ -190,7 +190,7 @@ impl VlanFilteringBridge {
             };
 
             has_trunk |= usage.tagged.contains(vlan);
-            if let Some(exemption) = usage.choose_exemption(vlan) {
+            if let Some(exemption) = usage.choose_conntrack_exemption_for_vlan(vlan) {
                 ports.insert(port.name.clone(), exemption);
             }
         }
@@ -199,7 +199,7 @@ impl VlanFilteringBridge {
             link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
         });
         let gre6_ports = BTreeSet::from_iter(gre6_links.map(|link| link.name.clone()));
-        let host_macs = list_macs_needing_own_test(bridge, links, &gre6_ports);
+        let host_macs = list_macs_needing_explicit_nft_match(bridge, links, &gre6_ports);
 
         Some(Self {
             link: bridge.clone(),
@@ -214,7 +214,7 @@ impl VlanFilteringBridge {
 
 /// Returns the MACs of the links that are stacked on the bridge. The bridge's own MAC is included only
 /// if there are `gre6_ports`, because `NftExpr::ToOwnMac` covers it on other ports.
-fn list_macs_needing_own_test(
+fn list_macs_needing_explicit_nft_match(
     bridge: &Link,
     links: &[Link],
     gre6_ports: &BTreeSet<String>,

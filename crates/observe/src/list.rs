@@ -110,7 +110,7 @@ pub fn remote_attachments(
     remote_attachments::warn_of_missing_agents(ctx, &hosts);
 
     let to_listed = |record: AttachmentRecord| ListedAttachment {
-        peer: record.peer_view().map(|peer| (peer, KernelLinkState::Unknown)),
+        peer: record.attachment_seen_from_veth_peer().map(|peer| (peer, KernelLinkState::Unknown)),
         kernel: KernelLinkState::Unknown,
         record,
     };
@@ -138,10 +138,10 @@ pub fn read_attachment_link_states(
             }
             Some(name) => KernelLinkState::from_link(links_by_name.get(name.as_str()).copied()),
             None => routers
-                .router_port_state(ctx, &record)
+                .read_router_side_link_state(ctx, &record)
                 .unwrap_or_else(|| read_link_state_in_target(ctx, &record)),
         };
-        let peer = record.peer_view().map(|peer| {
+        let peer = record.attachment_seen_from_veth_peer().map(|peer| {
             let peer_state = read_link_state_in_target(ctx, &peer);
             (peer, peer_state)
         });
@@ -161,7 +161,7 @@ impl RouterLinkCache {
     /// Returns the state of a routed attachment's port in the tenant's router. Reading this port
     /// avoids a query to the container engine. Returns `None` if the attachment has no router port,
     /// or the router's links cannot be read.
-    fn router_port_state(
+    fn read_router_side_link_state(
         &mut self,
         ctx: &Context,
         record: &AttachmentRecord,
@@ -186,7 +186,7 @@ impl RouterLinkCache {
 /// network's name for a routed attachment.
 pub fn attach_point_name(record: &AttachmentRecord) -> String {
     match record.kind {
-        LinkKind::Routed => record.link_label(),
+        LinkKind::Routed => record.link_name_for_display(),
         _ => record.link.to_string(),
     }
 }

@@ -97,7 +97,7 @@ impl StatusSummary {
             hosts.push(summarise_host(name, fabric_host, health, &attachments, &problems));
         }
         let networks = match &registry {
-            Some(registry) if is_online => summarise_networks(registry, &attachments),
+            Some(registry) if is_online => count_containers_per_network(registry, &attachments),
             _ => Vec::new(),
         };
         let store = StoreHealthSummary {
@@ -167,14 +167,14 @@ fn summarise_host(
     }
 }
 
-fn summarise_networks(
+fn count_containers_per_network(
     registry: &Registry<'_>,
     attachments: &[AttachmentRecord],
 ) -> Vec<NetworkContainerCount> {
     // An attachment's network need not be registered, and then has no tenant.
     let mut tenants_by_network: BTreeMap<_, _> =
         attachments.iter().filter_map(|record| Some((record.network.clone()?, None))).collect();
-    for (name, spec) in registry.readable_networks().unwrap_or_default() {
+    for (name, spec) in registry.list_decodable_networks().unwrap_or_default() {
         tenants_by_network.insert(name, spec.tenant);
     }
 

@@ -21,7 +21,7 @@ use netpipe_sys::route::Route;
 /// # Errors
 /// Returns a conflict if a replaced default route could not be restored later, and "not found" for
 /// a sysctl that the kernel does not have.
-pub fn ip_config_steps(
+pub fn plan_interface_ip_config(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
@@ -29,25 +29,25 @@ pub fn ip_config_steps(
     let sysctls = SysctlPlanner {
         desired,
         netns_state,
-        presence: TargetLinkPresence::in_netns(dev, netns_state),
+        presence: TargetLinkPresence::from_netns_snapshot(dev, netns_state),
     };
     // The automatic sysctls come before the user's, so that the user's values are written last.
-    let mut steps = Vec::from_iter(sysctls.disable_accept_ra_step());
+    let mut steps = Vec::from_iter(sysctls.plan_disabling_accept_ra());
     if desired.families.v6 {
-        steps.extend(sysctls.enable_ipv6_steps());
+        steps.extend(sysctls.plan_enabling_ipv6());
     }
     if desired.families.v4 {
-        steps.extend(sysctls.loosen_rp_filter_step());
+        steps.extend(sysctls.plan_loosening_rp_filter());
     }
-    steps.extend(sysctls.requested_steps()?);
+    steps.extend(sysctls.plan_user_requested_sysctls()?);
 
     for ip in desired.addresses {
-        steps.push(Step::new_add_address(NetnsSide::Target, dev, *ip));
+        steps.push(Step::build_add_address_step(NetnsSide::Target, dev, *ip));
     }
     if !netns_state.link(dev).is_some_and(|link| link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Target, dev));
+        steps.push(Step::build_link_up_step(NetnsSide::Target, dev));
     }
-    steps.extend(route_steps(desired, netns_state)?);
+    steps.extend(plan_main_table_routes(desired, netns_state)?);
 
     let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
     if desired.announce && !addresses.is_empty() {
@@ -130,7 +130,7 @@ pub struct IpFamilySet {
 }
 
 impl IpFamilySet {
-    pub fn from_lease_requests(record: &AttachmentRecord) -> Self {
+    pub fn from_requested_dynamic_families(record: &AttachmentRecord) -> Self {
         Self { v4: record.leasing.requests_ipv4(), v6: record.leasing.requests_ipv6() }
     }
 
@@ -158,7 +158,7 @@ pub enum TargetLinkPresence {
 }
 
 impl TargetLinkPresence {
-    pub fn in_netns(dev: &IfName, netns_state: &NetnsSnapshot) -> Self {
+    pub fn from_netns_snapshot(dev: &IfName, netns_state: &NetnsSnapshot) -> Self {
         match netns_state.link(dev) {
             Some(_) => Self::Exists,
             None => Self::ToBeCreated,
@@ -174,14 +174,14 @@ struct SysctlPlanner<'a> {
 
 impl SysctlPlanner<'_> {
     /// Returns the value that the sysctl `key` has, or will have once the link is created.
-    fn current_value(&self, key: &str) -> Option<&str> {
+    fn current_or_default_sysctl_value(&self, key: &str) -> Option<&str> {
         let current_key = sysctl_key_for_link_or_default(key, self.desired.dev, self.presence);
         self.netns_state.sysctls.get(&current_key).map(String::as_str)
     }
 
     /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and
     /// a default route from any router advertisement on the bridge.
-    fn disable_accept_ra_step(&self) -> Option<Step> {
+    fn plan_disabling_accept_ra(&self) -> Option<Step> {
         let desired = self.desired;
         let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
         let is_too_small_for_ipv6 =
@@ -192,22 +192,22 @@ impl SysctlPlanner<'_> {
         }
 
         let value_after_undo = if must_read_accept_ra(self.presence, self.netns_state) {
-            self.current_value(&key).filter(|value| *value != "0")?
+            self.current_or_default_sysctl_value(&key).filter(|value| *value != "0")?
         } else {
             // An undo deletes the new link, so its old value does not matter.
             "0"
         };
-        Some(set_target_sysctl_step(key, "0", value_after_undo))
+        Some(build_target_sysctl_step(key, "0", value_after_undo))
     }
 
-    fn enable_ipv6_steps(&self) -> Vec<Step> {
+    fn plan_enabling_ipv6(&self) -> Vec<Step> {
         let dev = self.desired.dev;
         let mut steps = Vec::new();
         for key in [format!("net/ipv6/conf/{dev}/disable_ipv6"), LO_DISABLE_IPV6_SYSCTL.into()] {
-            if let Some(before) = self.current_value(&key)
+            if let Some(before) = self.current_or_default_sysctl_value(&key)
                 && before != "0"
             {
-                steps.push(set_target_sysctl_step(key, "0", before));
+                steps.push(build_target_sysctl_step(key, "0", before));
             }
         }
         steps
@@ -215,40 +215,43 @@ impl SysctlPlanner<'_> {
 
     /// Plans making reverse path filtering loose (2) on the link, if it is strict (1). Strict mode
     /// drops packets that arrive on a link other than that of the reverse route.
-    fn loosen_rp_filter_step(&self) -> Option<Step> {
+    fn plan_loosening_rp_filter(&self) -> Option<Step> {
         let dev = self.desired.dev;
         let key = format!("net/ipv4/conf/{dev}/rp_filter");
-        let link_rp_filter = self.current_value(&key)?;
+        let link_rp_filter = self.current_or_default_sysctl_value(&key)?;
 
         // The kernel uses the larger of `all/rp_filter` and the link's value.
         let all_rp_filter = self.netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
         let is_strict_for_all_links = all_rp_filter.is_some_and(|value| value == "1");
         let is_strict = link_rp_filter == "1" || (is_strict_for_all_links && link_rp_filter == "0");
-        is_strict.then(|| set_target_sysctl_step(key, "2", link_rp_filter))
+        is_strict.then(|| build_target_sysctl_step(key, "2", link_rp_filter))
     }
 
-    fn requested_steps(&self) -> Result<Vec<Step>> {
+    fn plan_user_requested_sysctls(&self) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for setting in self.desired.sysctls {
-            let before = self.current_value(&setting.key).ok_or_else(|| {
+            let before = self.current_or_default_sysctl_value(&setting.key).ok_or_else(|| {
                 Error::not_found(format!("no such sysctl: {}", setting.key))
                     .with_hint("see /proc/sys/net for the available ones")
             })?;
             if !sysctl_values_equal(before, &setting.value) {
-                steps.push(Step::new_set_sysctl(NetnsSide::Target, setting.clone(), before));
+                steps.push(Step::build_set_sysctl_step(NetnsSide::Target, setting.clone(), before));
             }
         }
         Ok(steps)
     }
 }
 
-fn set_target_sysctl_step(key: String, value: &str, before: &str) -> Step {
-    Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, value), before)
+fn build_target_sysctl_step(key: String, value: &str, before: &str) -> Step {
+    Step::build_set_sysctl_step(NetnsSide::Target, Sysctl::new(key, value), before)
 }
 
 /// Plans the routes of the main table. On-link routes come first, because a gateway may only be
 /// reachable through them.
-fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Result<Vec<Step>> {
+fn plan_main_table_routes(
+    desired: &DesiredIpConfig<'_>,
+    netns_state: &NetnsSnapshot,
+) -> Result<Vec<Step>> {
     let main_table_routes = desired.routes.iter().filter(|spec| spec.table.is_none());
     let (on_link, via_gateway): (Vec<_>, Vec<_>) =
         main_table_routes.partition(|spec| spec.via.is_none());
@@ -257,7 +260,7 @@ fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Re
     };
 
     let mut steps = Vec::from_iter(on_link.into_iter().map(add_route_step));
-    steps.extend(default_route_steps(desired, netns_state)?);
+    steps.extend(plan_default_route_replacement(desired, netns_state)?);
     steps.extend(via_gateway.into_iter().map(add_route_step));
     Ok(steps)
 }
@@ -269,7 +272,7 @@ fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Re
 /// - Equal: it is deleted.
 /// - Lower: it would win over the new route, so it is deleted, unless `keeps_other_defaults` is
 ///   set.
-fn default_route_steps(
+fn plan_default_route_replacement(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
@@ -348,7 +351,7 @@ fn unrestorable_default_route_error(route: &Route) -> Error {
     .with_hint("pass --metric to add a default route beside it")
 }
 
-/// Lists the sysctls whose current values [`ip_config_steps`] needs.
+/// Lists the sysctls whose current values [`plan_interface_ip_config`] needs.
 pub fn sysctl_keys_to_read(
     dev: &IfName,
     families: IpFamilySet,
@@ -386,7 +389,7 @@ pub fn sysctl_keys_to_read_for_attachment(
 ) -> Vec<String> {
     let dev = &record.owner.ifname;
     let families = IpFamilySet::from_addresses(record.addresses.iter().copied())
-        | IpFamilySet::from_lease_requests(record);
+        | IpFamilySet::from_requested_dynamic_families(record);
 
     let keys_for =
         |presence| sysctl_keys_to_read(dev, families, &record.sysctls, netns_state, presence);

@@ -86,7 +86,7 @@ pub fn find_overriding_engine_route<'a>(
 
 /// Lists the next hops of the default routes that the record requests, apart from those that come
 /// from DHCP or SLAAC.
-pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
+pub fn list_requested_default_next_hops(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRouteNextHop::Via).collect();
     // With a gateway, only that gateway's family gets a default route. Without any, each family
@@ -113,7 +113,7 @@ pub fn list_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Vec<DefaultRouteNextHop> {
-    list_in_attachment_record(record)
+    list_requested_default_next_hops(record)
         .into_iter()
         .filter(|next_hop| is_not_displaced_by_other_attachment(record, others, *next_hop))
         .collect()
@@ -127,12 +127,16 @@ pub fn is_not_displaced_by_other_attachment(
     let Ok(route) = next_hop.to_route(metrics_for_attachment(record)) else {
         return false;
     };
-    !others.iter().any(|other| has_displaced(other, record, &route))
+    !others.iter().any(|other| has_other_attachment_displaced_route(other, record, &route))
 }
 
 /// Returns whether `other` has deleted `route` of the attachment `record`, and saved it to restore
 /// when detached.
-fn has_displaced(other: &AttachmentRecord, record: &AttachmentRecord, route: &Route) -> bool {
+fn has_other_attachment_displaced_route(
+    other: &AttachmentRecord,
+    record: &AttachmentRecord,
+    route: &Route,
+) -> bool {
     let shares_netns = other.owner != record.owner && other.netns_cookie == record.netns_cookie;
     shares_netns
         && other.saved.routes.iter().any(|saved| {

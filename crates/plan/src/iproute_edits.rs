@@ -31,8 +31,8 @@ pub fn compute_edits(
     for expected in list_managed_routes(record) {
         let RouteSpec { table, destination, .. } = expected;
         let [old, new] = [before, after].map(|state| list_routes_to(state, table, destination));
-        let [was_overridden, is_overridden] =
-            [before, after].map(|state| is_overridden(record, others, expected, state));
+        let [was_overridden, is_overridden] = [before, after]
+            .map(|state| is_default_route_overridden(record, others, expected, state));
         let is_edited = edits.find_route(table, destination).is_some();
         let on_link = |route: &&&Route| route.link == link;
         let has_changed_on_link = old.iter().filter(on_link).ne(new.iter().filter(on_link));
@@ -67,7 +67,7 @@ pub fn compute_edits(
 /// Lists the routes that netpipe gives the link, and restores.
 fn list_managed_routes(record: &AttachmentRecord) -> Vec<RouteSpec> {
     let leases = &record.leasing.leases;
-    let mut defaults = default_routes::list_in_attachment_record(record);
+    let mut defaults = default_routes::list_requested_default_next_hops(record);
     let offered_routers = leases.iter().filter_map(|lease| lease.default_via);
     defaults.extend(offered_routers.filter(IpAddr::is_ipv4).map(DefaultRouteNextHop::Via));
 
@@ -102,13 +102,13 @@ fn list_routes_to(
 }
 
 /// Returns whether `expected` is a default route over which another link's takes precedence.
-fn is_overridden(
+fn is_default_route_overridden(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     expected: RouteSpec,
     state: &NetnsSnapshot,
 ) -> bool {
-    let next_hops = default_routes::list_in_attachment_record(record).into_iter();
+    let next_hops = default_routes::list_requested_default_next_hops(record).into_iter();
     let mut overriding = next_hops.filter_map(|next_hop| {
         default_routes::find_overriding_engine_route(record, others, next_hop, state)
     });
@@ -117,7 +117,7 @@ fn is_overridden(
 
 /// Returns whether an edit explains why the link lacks its recorded route to `destination`. A route
 /// that was given another gateway must still exist.
-pub fn is_route_as_edited(
+pub fn is_missing_route_explained_by_edit(
     record: &AttachmentRecord,
     table: Option<u32>,
     destination: IpNetwork,
@@ -134,7 +134,11 @@ pub fn is_route_as_edited(
 }
 
 /// Makes steps that were planned from the record's routes respect its edits.
-pub fn apply_to_steps(record: &AttachmentRecord, state: &NetnsSnapshot, steps: &mut Vec<Step>) {
+pub fn adjust_planned_routes_for_user_edits(
+    record: &AttachmentRecord,
+    state: &NetnsSnapshot,
+    steps: &mut Vec<Step>,
+) {
     let edits = &record.iproute_edits;
     if edits.routes.is_empty() {
         return;
@@ -145,7 +149,9 @@ pub fn apply_to_steps(record: &AttachmentRecord, state: &NetnsSnapshot, steps: &
         .link(dev)
         .is_none_or(|link| state.addresses_on_link(link.index).all(|address| address.link_scope));
     steps.retain_mut(|step| match step {
-        Step::AddRoute(new) => edit_new_route(record, None, &mut new.route, state),
+        Step::AddRoute(new) => {
+            apply_user_edit_to_planned_route(record, None, &mut new.route, state)
+        }
         // The engine's default route would open the way out that the edit has closed or moved.
         Step::DelRoute(displaced) => match edits.find_route(None, displaced.route.destination) {
             None => true,
@@ -168,15 +174,15 @@ pub fn apply_to_steps(record: &AttachmentRecord, state: &NetnsSnapshot, steps: &
     }
 }
 
-/// Does the same as [`apply_to_steps`] for the other tables and their rules.
-pub(crate) fn apply_to_policy_steps(
+/// Does the same as [`adjust_planned_routes_for_user_edits`] for the other tables and their rules.
+pub(crate) fn adjust_policy_routing_plan_for_edits(
     record: &AttachmentRecord,
     state: &NetnsSnapshot,
     steps: &mut Vec<PolicyRoutingStep>,
 ) {
     steps.retain_mut(|step| match step {
         PolicyRoutingStep::AddRoute { route: new, .. } => {
-            edit_new_route(record, Some(new.table), &mut new.route, state)
+            apply_user_edit_to_planned_route(record, Some(new.table), &mut new.route, state)
         }
         PolicyRoutingStep::AddRule(rule) => {
             let deleted = DeletedRule { source: rule.source, table: rule.table };
@@ -187,13 +193,13 @@ pub(crate) fn apply_to_policy_steps(
 }
 
 /// Gives `route` its edited gateway, and returns whether it should still be added.
-fn edit_new_route(
+fn apply_user_edit_to_planned_route(
     record: &AttachmentRecord,
     table: Option<u32>,
     route: &mut Route,
     state: &NetnsSnapshot,
 ) -> bool {
-    if is_route_as_edited(record, table, route.destination, state) {
+    if is_missing_route_explained_by_edit(record, table, route.destination, state) {
         return false;
     }
     if let Some(EditedNextHop::Via(via)) = record.iproute_edits.find_route(table, route.destination)
@@ -213,7 +219,7 @@ fn edit_new_route(
 
 /// Plans deleting the routes with an edited gateway whose edit `after` no longer has, because they
 /// would be in the way of the recorded ones.
-pub fn plan_removal_of_ended_edits(
+pub fn plan_deleting_routes_of_dropped_edits(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     state: &NetnsSnapshot,

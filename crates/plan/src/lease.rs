@@ -1,6 +1,6 @@
 //! Plans what happens to an attachment when it asks for, gets, renews or gives up a lease.
 //!
-//! The address is not known in advance, so planning has two stages: `dynamic_address_request_steps`
+//! The address is not known in advance, so planning has two stages: `plan_dhcp_or_slaac_requests`
 //! asks for a lease, and `LeaseTransition::plan_steps` leads from the old leases to the new ones.
 //! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself.
 
@@ -67,7 +67,7 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 /// only if the user requested a default route or a metric, if no other link has a default route of
 /// that family, or if a current lease already provides one. It is never accepted if the user gave a
 /// gateway of that family.
-pub fn accepts_offered_default_routes(
+pub fn accepts_offered_default_per_family(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> (bool, bool) {
@@ -118,7 +118,7 @@ fn is_dhcp_lease(lease: &AddressLease) -> bool {
 
 /// Plans requesting a lease of each of `kinds`. For IPv6, the link first starts to accept router
 /// advertisements.
-pub fn dynamic_address_request_steps(
+pub fn plan_dhcp_or_slaac_requests(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
     netns_state: &NetnsSnapshot,
@@ -192,17 +192,17 @@ pub struct LeaseTransition<'a> {
 
 impl LeaseTransition<'_> {
     pub fn plan_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
-        let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
-        steps.extend(self.address_steps(now_secs)?);
-        let route_steps = self.route_steps(&steps)?;
+        let mut steps: Vec<_> = self.plan_lease_mtu_change().into_iter().collect();
+        steps.extend(self.plan_replacing_leased_addresses(now_secs)?);
+        let route_steps = self.plan_replacing_lease_routes(&steps)?;
         steps.extend(route_steps);
         Ok(steps)
     }
 
     /// Plans replacing the routes of the old leases with those of the new ones. `earlier_steps` run
     /// first, and may delete some routes together with an old address.
-    fn route_steps(&self, earlier_steps: &[Step]) -> Result<Vec<Step>> {
-        let new_route_steps = self.add_new_route_steps()?;
+    fn plan_replacing_lease_routes(&self, earlier_steps: &[Step]) -> Result<Vec<Step>> {
+        let new_route_steps = self.plan_adding_new_lease_routes()?;
         let is_wanted =
             |route: &InterfaceRoute| new_route_steps.contains(&Step::AddRoute(route.clone()));
         let is_deleted_earlier =
@@ -232,12 +232,17 @@ impl LeaseTransition<'_> {
     }
 
     /// Plans extending the lifetimes of the new leases' addresses, on whichever link has them now.
-    pub fn extend_lifetime_steps(&self, now_secs: u64) -> Vec<Step> {
+    pub fn plan_extending_address_lifetimes(&self, now_secs: u64) -> Vec<Step> {
         let extend_step = |lease: &AddressLease| {
             let mut addresses = self.netns_state.addresses.iter();
             let address = addresses.find(|address| address.ip == lease.address)?;
             let dev = self.netns_state.link_name(address.link)?.parse().ok()?;
-            Some(Step::Dhcp(set_address_step(&dev, lease, LeaseAddressAction::Extend, now_secs)))
+            Some(Step::Dhcp(build_leased_address_step(
+                &dev,
+                lease,
+                LeaseAddressAction::Extend,
+                now_secs,
+            )))
         };
         let leased = self.new.iter().filter(|lease| is_dhcp_lease(lease));
         leased.filter_map(extend_step).collect()
@@ -249,7 +254,7 @@ impl LeaseTransition<'_> {
 
     /// Plans setting the MTU of the new lease, or restoring the recorded MTU if only the old lease
     /// had one.
-    fn mtu_step(&self) -> Option<Step> {
+    fn plan_lease_mtu_change(&self) -> Option<Step> {
         let dev = &self.record.owner.ifname;
         let recorded_mtu = self.record.mtu;
         let offered_mtu = |leases: &[AddressLease]| leases.iter().find_map(|lease| lease.mtu);
@@ -260,10 +265,10 @@ impl LeaseTransition<'_> {
         };
         let current_mtu = self.netns_state.link(dev).map_or(recorded_mtu, |link| link.mtu);
         (current_mtu != desired_mtu)
-            .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
+            .then(|| Step::build_set_mtu_step(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
 
-    fn address_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
+    fn plan_replacing_leased_addresses(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         let has_address =
             |leases: &[AddressLease], ip: IpNetwork| leases.iter().any(|lease| lease.address == ip);
@@ -272,7 +277,7 @@ impl LeaseTransition<'_> {
         // its subnet (`__inet_del_ifa` in net/ipv4/devinet.c).
         let old_leases = self.old.iter().filter(|lease| is_dhcp_lease(lease));
         for lease in old_leases.filter(|lease| !has_address(self.new, lease.address)) {
-            steps.extend(remove_lease_from_link_steps(self.record, lease, self.netns_state)?);
+            steps.extend(plan_removing_lease_from_link(self.record, lease, self.netns_state)?);
         }
 
         for lease in self.new.iter().filter(|lease| is_dhcp_lease(lease)) {
@@ -281,7 +286,7 @@ impl LeaseTransition<'_> {
             } else {
                 LeaseAddressAction::Add
             };
-            steps.push(Step::Dhcp(set_address_step(
+            steps.push(Step::Dhcp(build_leased_address_step(
                 &self.record.owner.ifname,
                 lease,
                 action,
@@ -292,11 +297,11 @@ impl LeaseTransition<'_> {
     }
 
     /// Plans adding the routes of the new leases, including routes that already exist.
-    fn add_new_route_steps(&self) -> Result<Vec<Step>> {
+    fn plan_adding_new_lease_routes(&self) -> Result<Vec<Step>> {
         let record = self.record;
         let netns_state = self.netns_state;
         let no_defaults = &[];
-        let mut steps = add_or_replace_route_steps(
+        let mut steps = plan_adding_or_replacing_routes(
             record,
             &classless_routes_from_leases(self.new),
             no_defaults,
@@ -311,7 +316,12 @@ impl LeaseTransition<'_> {
                 netns_state,
             );
         defaults.extend(ipv4_default_routes_from_leases(self.new));
-        steps.extend(add_or_replace_route_steps(record, &user_routes, &defaults, netns_state)?);
+        steps.extend(plan_adding_or_replacing_routes(
+            record,
+            &user_routes,
+            &defaults,
+            netns_state,
+        )?);
         Ok(steps)
     }
 
@@ -322,7 +332,9 @@ impl LeaseTransition<'_> {
         let routes = classless_routes_from_leases(self.old);
         let defaults = ipv4_default_routes_from_leases(self.old);
         let mut old_routes = Vec::new();
-        for step in add_or_replace_route_steps(self.record, &routes, &defaults, self.netns_state)? {
+        for step in
+            plan_adding_or_replacing_routes(self.record, &routes, &defaults, self.netns_state)?
+        {
             if let Step::AddRoute(route) = step
                 && self.link_has_route(&route.route)
             {
@@ -358,7 +370,7 @@ impl LeaseTransition<'_> {
     }
 }
 
-fn delete_route_step(dev: &IfName, route: Route) -> Step {
+fn build_route_deletion_step(dev: &IfName, route: Route) -> Step {
     let dev = dev.clone();
     Step::DelRoute(InterfaceRoute { dev, route })
 }
@@ -378,7 +390,7 @@ fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRouteN
 
 /// Plans, for a dry run, the routes that are known before there is a lease: those that the user
 /// requested.
-pub fn dry_run_user_route_steps(
+pub fn plan_user_routes_for_dry_run(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
@@ -386,7 +398,7 @@ pub fn dry_run_user_route_steps(
     for family in IpFamily::ALL {
         let LeaseDependentRoutes { routes, defaults } =
             lease_dependent_routes::list_for_family(record, family);
-        steps.extend(add_or_replace_route_steps(record, &routes, &defaults, netns_state)?);
+        steps.extend(plan_adding_or_replacing_routes(record, &routes, &defaults, netns_state)?);
     }
     Ok(steps)
 }
@@ -397,14 +409,15 @@ enum LeaseAddressAction {
     Extend,
 }
 
-fn set_address_step(
+fn build_leased_address_step(
     dev: &IfName,
     lease: &AddressLease,
     action: LeaseAddressAction,
     now_secs: u64,
 ) -> DhcpStep {
     let valid_secs = lease.remaining_secs(now_secs);
-    let preferred_secs = lease.preferred.map(|length| lease.remaining_secs_of(length, now_secs));
+    let preferred_secs =
+        lease.preferred.map(|length| lease.remaining_secs_of_lifetime(length, now_secs));
     DhcpStep::SetAddress(ExpiringAddress {
         dev: dev.clone(),
         ip: lease.address,
@@ -416,7 +429,7 @@ fn set_address_step(
 }
 
 /// Plans adding routes, and deleting the default routes that `defaults` replace.
-fn add_or_replace_route_steps(
+fn plan_adding_or_replacing_routes(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
     defaults: &[DefaultRouteNextHop],
@@ -437,15 +450,15 @@ fn add_or_replace_route_steps(
         announce: false,
         accepts_router_advertisements: false,
     };
-    let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
+    let mut steps = addressing::plan_interface_ip_config(&desired, netns_state)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
-    crate::iproute_edits::apply_to_steps(record, netns_state, &mut steps);
+    crate::iproute_edits::adjust_planned_routes_for_user_edits(record, netns_state, &mut steps);
     Ok(steps)
 }
 
 /// Plans removing a lease from the link. Routes are deleted first, because the kernel deletes some
 /// of them with the address.
-fn remove_lease_from_link_steps(
+fn plan_removing_lease_from_link(
     record: &AttachmentRecord,
     lease: &AddressLease,
     netns_state: &NetnsSnapshot,
@@ -454,12 +467,12 @@ fn remove_lease_from_link_steps(
     let mut steps = Vec::new();
     for route in routes_that_need_lease(record, lease, netns_state)? {
         if netns_state.has_route(dev, &route) {
-            steps.push(delete_route_step(dev, route));
+            steps.push(build_route_deletion_step(dev, route));
         }
     }
 
     if is_leased_address_on_link(record, lease, netns_state) {
-        steps.push(Step::new_delete_address(NetnsSide::Target, dev, lease.address));
+        steps.push(Step::build_delete_address_step(NetnsSide::Target, dev, lease.address));
     }
     Ok(steps)
 }
@@ -498,7 +511,7 @@ fn routes_that_need_lease(
 
 /// Plans releasing the DHCP leases of the given kinds. Each release precedes the deletion of its
 /// address, which may also delete the route to the server.
-pub fn release_and_delete_address_steps(
+pub fn plan_lease_release_and_ip_removal(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Vec<Step> {
@@ -510,16 +523,16 @@ pub fn release_and_delete_address_steps(
         }
         let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));
         steps.push(Step::Dhcp(DhcpStep::Release(client_and_lease)));
-        steps.push(Step::new_delete_address(NetnsSide::Target, dev, lease.address));
+        steps.push(Step::build_delete_address_step(NetnsSide::Target, dev, lease.address));
     }
     steps
 }
 
 /// Plans rolling back a request for additional leases that a crash interrupted.
-pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
+pub fn plan_undoing_interrupted_lease_request(record: &AttachmentRecord) -> Vec<Step> {
     // `adding` lists the kinds of lease that the interrupted command was requesting.
     let adding = &record.leasing.adding;
-    let mut steps = release_and_delete_address_steps(record, adding);
+    let mut steps = plan_lease_release_and_ip_removal(record, adding);
     // `Ignore` makes the link stop accepting router advertisements. The link still needs them if it
     // used DHCPv6 or SLAAC before the interrupted request.
     let was_adding_ipv6 = adding.iter().any(|kind| !kind.is_v4());

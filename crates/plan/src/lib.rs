@@ -1,7 +1,7 @@
 //! Pure functions that compute the steps from the current state to the desired state. This crate
 //! must not do I/O, so that plans can be tested without root and shown by `--dry-run`.
 //!
-//! Start reading at `link_kind::create_link_steps`, which plans the link of a new attachment.
+//! Start reading at `link_kind::plan_attachment_link_creation`, which plans the link of a new attachment.
 //! `step::Step` lists every change that a plan can make.
 
 pub mod addressing;

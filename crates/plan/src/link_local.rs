@@ -12,7 +12,7 @@ use crate::router::{NetnsConfigObject, names};
 use crate::step::created_link::OVS_BRIDGE_GROUP;
 use crate::step::nic_subinterface_step::NicSubinterfaceStep;
 use crate::{HostIpConfigStep, NetnsSide, RouterStep, RouterStepNetns, Step};
-use netpipe_lookup::attach_point::is_bridge_owner_mark;
+use netpipe_lookup::attach_point::is_mark_of_netpipe_created_bridge;
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, OWNER_MARK_PREFIX};
 use netpipe_sys::addr::InterfaceAddress;
@@ -34,7 +34,7 @@ pub fn is_managed(link: &Link) -> bool {
     };
     let matches_name = |pattern: &str| link.name.starts_with(pattern.trim_end_matches('*'));
     match link.kind.as_deref() {
-        Some("bridge") => is_bridge_owner_mark(mark),
+        Some("bridge") => is_mark_of_netpipe_created_bridge(mark),
         Some("vlan") => is_auto_vlan_owner_mark(mark),
         Some("veth") => {
             is_own_veth(link)
@@ -69,7 +69,8 @@ pub fn plan_change(
     let mode = link.addr_gen_mode;
     if mode != AddrGenMode::NONE {
         let ips = addresses.iter().map(|address| address.ip);
-        let has_no_other = addresses.iter().all(|address| is_generated(address, mode));
+        let has_no_other =
+            addresses.iter().all(|address| may_be_kernel_generated_link_local(address, mode));
         return has_no_other.then(|| LinkLocalChange::Remove(ips.collect()));
     }
 
@@ -82,7 +83,7 @@ pub fn plan_change(
 
 /// Returns whether `address` may be the kernel's own. The link's MAC may have changed since, so only
 /// the form of the address is checked.
-fn is_generated(address: &InterfaceAddress, mode: AddrGenMode) -> bool {
+fn may_be_kernel_generated_link_local(address: &InterfaceAddress, mode: AddrGenMode) -> bool {
     let IpAddr::V6(ip) = address.ip.ip() else {
         return false;
     };
@@ -114,7 +115,7 @@ pub fn find_link_gaining_address(step: &Step) -> Option<&IfName> {
 }
 
 /// Returns the name of the host link that may need another state after `step`.
-pub fn find_affected_link(step: &Step) -> Option<&str> {
+pub fn find_host_link_affected_by_step(step: &Step) -> Option<&str> {
     if let Some(name) = find_link_gaining_address(step) {
         return Some(name.as_str());
     }
@@ -126,9 +127,9 @@ pub fn find_affected_link(step: &Step) -> Option<&str> {
             _ => return None,
         },
         // `bridge add` marks its bridge after it has added the addresses.
-        Step::SetAlias { name, alias, .. } if is_bridge_owner_mark(alias) => name,
+        Step::SetAlias { name, alias, .. } if is_mark_of_netpipe_created_bridge(alias) => name,
         Step::Nic(NicSubinterfaceStep::Mark { name, mark, .. })
-            if is_bridge_owner_mark(mark) || is_auto_vlan_owner_mark(mark) =>
+            if is_mark_of_netpipe_created_bridge(mark) || is_auto_vlan_owner_mark(mark) =>
         {
             name
         }

@@ -42,21 +42,21 @@ pub(crate) struct RequiredIpPlaceholders {
 
 impl RequiredIpPlaceholders {
     /// Adds placeholders that keep an address and its subnet reachable.
-    pub fn include_address(&mut self, dev: &IfName, address: IpNetwork) {
+    pub fn require_placeholder_for_address(&mut self, dev: &IfName, address: IpNetwork) {
         if !self.addresses.contains(&address.ip()) {
             self.addresses.push(address.ip());
         }
         let subnet = build_ip_network(address.network(), address.prefix());
         let gateway = None;
-        // The step names the link, and `include_route` sets the metric.
+        // The step names the link, and `require_placeholder_for_route` sets the metric.
         let unknown_link_index = 0;
         let metric = None;
         let mut route = Route::new(subnet, gateway, unknown_link_index, metric);
         route.source = Some(address.ip()).filter(IpAddr::is_ipv4);
-        self.include_route(dev, route);
+        self.require_placeholder_for_route(dev, route);
     }
 
-    pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
+    pub fn require_placeholder_for_route(&mut self, dev: &IfName, mut route: Route) {
         if self.routes.iter().all(|existing| existing.route.destination != route.destination) {
             route.metric = PLACEHOLDER_ROUTE_METRIC;
             self.routes.push(InterfaceRoute { dev: dev.clone(), route });
@@ -79,7 +79,7 @@ impl RequiredIpPlaceholders {
             .filter(|route| route.metric == PLACEHOLDER_ROUTE_METRIC)
             .collect();
 
-        let mut add_steps = self.add_address_steps(dev, link.index, netns_state);
+        let mut add_steps = self.plan_adding_placeholder_addresses(dev, link.index, netns_state);
         // The kernel accepts no route through a link that is down.
         if link.up {
             add_steps.extend(self.into_add_route_steps(&leftover_routes));
@@ -92,13 +92,13 @@ impl RequiredIpPlaceholders {
             }
         }
         delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
-        delete_steps.extend(delete_leftover_address_steps(link.index, netns_state));
+        delete_steps.extend(plan_deleting_leftover_placeholders(link.index, netns_state));
         (add_steps, delete_steps)
     }
 
     /// Plans adding the placeholder addresses. Skips one that already exists as a real address, and
     /// IPv6 ones if `can_hold_ipv6_on_loopback` is false.
-    fn add_address_steps(
+    fn plan_adding_placeholder_addresses(
         &self,
         dev: &IfName,
         link_index: u32,
@@ -109,7 +109,7 @@ impl RequiredIpPlaceholders {
             let holder_index = choose_placeholder_link(ip, link_index);
             let has_lasting_copy = netns_state
                 .addresses_on_link(holder_index)
-                .any(|address| is_lasting_copy(address, ip));
+                .any(|address| real_address_collides_with_placeholder(address, ip));
             let is_possible = ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state);
             if !has_lasting_copy
                 && is_possible
@@ -137,7 +137,7 @@ impl RequiredIpPlaceholders {
 
 /// Plans deleting the placeholder addresses that a killed command has left: IPv4 ones on the given
 /// link, and IPv6 ones on the loopback.
-fn delete_leftover_address_steps(link_index: u32, netns_state: &NetnsSnapshot) -> Vec<Step> {
+fn plan_deleting_leftover_placeholders(link_index: u32, netns_state: &NetnsSnapshot) -> Vec<Step> {
     let mut steps = Vec::new();
     for address in &netns_state.addresses {
         let ip = address.ip.ip();
@@ -171,17 +171,19 @@ pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapsho
 /// Returns whether `address` is a real address that a placeholder for `ip` would collide with. A
 /// link can have an IPv6 address only once, but an IPv4 address once per prefix length, so for IPv4
 /// only a /32 collides.
-fn is_lasting_copy(address: &InterfaceAddress, ip: IpAddr) -> bool {
+fn real_address_collides_with_placeholder(address: &InterfaceAddress, ip: IpAddr) -> bool {
     let takes_placeholders_spot =
-        address.ip.ip() == ip && (ip.is_ipv6() || is_host_address(address));
+        address.ip.ip() == ip && (ip.is_ipv6() || has_full_length_prefix(address));
     takes_placeholders_spot && !looks_like_placeholder(address)
 }
 
 fn looks_like_placeholder(address: &InterfaceAddress) -> bool {
     let (valid_secs, _preferred_secs) = address.lifetimes;
-    is_host_address(address) && !address.prefix_route && valid_secs <= PLACEHOLDER_LIFETIME_SECS
+    has_full_length_prefix(address)
+        && !address.prefix_route
+        && valid_secs <= PLACEHOLDER_LIFETIME_SECS
 }
 
-fn is_host_address(address: &InterfaceAddress) -> bool {
+fn has_full_length_prefix(address: &InterfaceAddress) -> bool {
     address.ip == IpNetwork::from(address.ip.ip())
 }

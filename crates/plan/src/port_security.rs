@@ -99,7 +99,7 @@ impl SecuredPort {
         // Besides its recorded addresses, the container may use the IPv6 link-local address that
         // the kernel derives from its MAC.
         let addresses = record
-            .all_addresses()
+            .addresses_of_both_link_ends()
             .map(|address| address.ip())
             .chain([link_local_address(mac)])
             .collect();
@@ -130,11 +130,16 @@ impl SecuredPort {
     ///   accepted EtherTypes.
     pub fn build_nft_chains(&self) -> [NftChain; 3] {
         [
-            NftChain::new_regular("from-ipv4", build_ipv4_rules()),
-            NftChain::new_regular("from-ipv6", self.build_ipv6_rules()),
+            NftChain::new_chain_without_hook("from-ipv4", build_ipv4_rules()),
+            NftChain::new_chain_without_hook("from-ipv6", self.build_ipv6_rules()),
             // In a netdev table, the number of `Prerouting` (0) means the ingress hook. Priority
             // -500 puts the chain ahead of flowtables, which forward at that hook.
-            NftChain::new_base("sources", NfHook::Prerouting, -500, self.build_source_rules()),
+            NftChain::new_filter_base_chain(
+                "sources",
+                NfHook::Prerouting,
+                -500,
+                self.build_source_rules(),
+            ),
         ]
     }
 
@@ -143,15 +148,19 @@ impl SecuredPort {
         let mut rules = Vec::new();
         for ip in &self.addresses {
             rules.push(match ip {
-                IpAddr::V4(ip) => [self.match_ipv4_source(*ip), vec![Jump("from-ipv4")]].concat(),
-                IpAddr::V6(ip) => [self.match_ipv6_source(*ip), vec![Jump("from-ipv6")]].concat(),
+                IpAddr::V4(ip) => {
+                    [self.build_mac_and_ipv4_source_match(*ip), vec![Jump("from-ipv4")]].concat()
+                }
+                IpAddr::V6(ip) => {
+                    [self.build_mac_and_ipv6_source_match(*ip), vec![Jump("from-ipv6")]].concat()
+                }
             });
         }
 
         rules.extend(self.build_unspecified_source_rules());
         for ip in &self.addresses {
             if let IpAddr::V4(ip) = ip {
-                rules.push(self.accept_arp_from(*ip));
+                rules.push(self.build_arp_sender_accept_rule(*ip));
             }
         }
         rules.push(vec![Drop]);
@@ -167,39 +176,44 @@ impl SecuredPort {
             Accept,
         ];
         let mut rules = vec![
-            self.accept_arp_from(Ipv4Addr::UNSPECIFIED),
-            [self.match_ipv4_source(Ipv4Addr::UNSPECIFIED), accept_dhcp_request].concat(),
+            self.build_arp_sender_accept_rule(Ipv4Addr::UNSPECIFIED),
+            [self.build_mac_and_ipv4_source_match(Ipv4Addr::UNSPECIFIED), accept_dhcp_request]
+                .concat(),
         ];
 
         for message_type in [MLD_REPORT, ND_ROUTER_SOLICIT, ND_NEIGHBOUR_SOLICIT, MLD2_REPORT] {
-            let accept_message = message_rule(IPPROTO_ICMPV6, message_type, &[Accept]);
-            rules.push([self.match_ipv6_source(Ipv6Addr::UNSPECIFIED), accept_message].concat());
+            let accept_message =
+                build_icmp_or_igmp_type_rule(IPPROTO_ICMPV6, message_type, &[Accept]);
+            rules.push(
+                [self.build_mac_and_ipv6_source_match(Ipv6Addr::UNSPECIFIED), accept_message]
+                    .concat(),
+            );
         }
         rules
     }
 
     /// Matches the port's source MAC, and the EtherType that follows it in the frame.
-    fn match_own_mac(&self, ethertype: u16) -> NftExpr {
+    fn build_source_mac_match(&self, ethertype: u16) -> NftExpr {
         let Mac(mac) = self.mac;
         Frame(ETHERNET_SOURCE, [&mac[..], &ethertype.to_be_bytes()].concat())
     }
 
-    fn match_ipv4_source(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
-        vec![self.match_own_mac(ETHERTYPE_IPV4), Header(IPV4_SOURCE, ip.octets().into())]
+    fn build_mac_and_ipv4_source_match(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
+        vec![self.build_source_mac_match(ETHERTYPE_IPV4), Header(IPV4_SOURCE, ip.octets().into())]
     }
 
-    fn match_ipv6_source(&self, ip: Ipv6Addr) -> Vec<NftExpr> {
-        vec![self.match_own_mac(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.octets().into())]
+    fn build_mac_and_ipv6_source_match(&self, ip: Ipv6Addr) -> Vec<NftExpr> {
+        vec![self.build_source_mac_match(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.octets().into())]
     }
 
-    fn accept_arp_from(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
+    fn build_arp_sender_accept_rule(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
         // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6 (MAC) and
         // 4 (IPv4) bytes.
         let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
         let Mac(mac) = self.mac;
         // The sender's MAC and IP address are adjacent fields, so one match covers both.
         let sender = Header(ARP_SENDER, [&mac[..], &ip.octets()].concat());
-        vec![self.match_own_mac(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]
+        vec![self.build_source_mac_match(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]
     }
 
     /// Builds the rules for IPv6 packets from one of the port's addresses.
@@ -208,7 +222,10 @@ impl SecuredPort {
         let mut rules = vec![vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept]];
         rules.extend(build_ipv6_extension_header_rules());
         rules.extend(self.build_icmpv6_rules());
-        rules.extend(drop_dhcp_replies_and_accept_rest(DHCPV6_SERVER_PORT, DHCPV6_CLIENT_PORT));
+        rules.extend(build_final_rules_dropping_dhcp_replies(
+            DHCPV6_SERVER_PORT,
+            DHCPV6_CLIENT_PORT,
+        ));
         rules
     }
 
@@ -220,7 +237,7 @@ impl SecuredPort {
             if let IpAddr::V6(ip) = ip {
                 let advertises_own_address =
                     Bits(NEIGHBOUR_ADVERT_TARGET, vec![0xff; 16], ip.octets().into());
-                rules.push(message_rule(
+                rules.push(build_icmp_or_igmp_type_rule(
                     IPPROTO_ICMPV6,
                     ND_NEIGHBOUR_ADVERT,
                     &[advertises_own_address, Accept],
@@ -236,7 +253,7 @@ impl SecuredPort {
             ND_REDIRECT,
             ICMPV6_MULTICAST_ROUTER_ADVERT,
         ] {
-            rules.push(message_rule(IPPROTO_ICMPV6, message_type, &[Drop]));
+            rules.push(build_icmp_or_igmp_type_rule(IPPROTO_ICMPV6, message_type, &[Drop]));
         }
         rules
     }
@@ -282,17 +299,17 @@ fn build_ipv4_rules() -> Vec<Vec<NftExpr>> {
         // Accept later fragments: they have no ports or types, and are useless without the first.
         vec![AnyHeaderBit(IPV4_FRAGMENT_OFFSET, IPV4_FRAGMENT_OFFSET_MASK), Accept],
         // Drop the messages that only a router may send.
-        message_rule(IPPROTO_IGMP, IGMP_QUERY, &[Drop]),
-        message_rule(IPPROTO_IGMP, IGMP_MULTICAST_ROUTER_ADVERT, &[Drop]),
-        message_rule(IPPROTO_ICMP, ICMP_REDIRECT, &[Drop]),
-        message_rule(IPPROTO_ICMP, ICMP_ROUTER_ADVERT, &[Drop]),
+        build_icmp_or_igmp_type_rule(IPPROTO_IGMP, IGMP_QUERY, &[Drop]),
+        build_icmp_or_igmp_type_rule(IPPROTO_IGMP, IGMP_MULTICAST_ROUTER_ADVERT, &[Drop]),
+        build_icmp_or_igmp_type_rule(IPPROTO_ICMP, ICMP_REDIRECT, &[Drop]),
+        build_icmp_or_igmp_type_rule(IPPROTO_ICMP, ICMP_ROUTER_ADVERT, &[Drop]),
     ];
-    rules.extend(drop_dhcp_replies_and_accept_rest(DHCP_SERVER_PORT, DHCP_CLIENT_PORT));
+    rules.extend(build_final_rules_dropping_dhcp_replies(DHCP_SERVER_PORT, DHCP_CLIENT_PORT));
     rules
 }
 
 /// Builds a rule that matches IGMP, ICMP or ICMPv6 messages of one type, and continues with `rest`.
-fn message_rule(protocol: u8, message_type: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
+fn build_icmp_or_igmp_type_rule(protocol: u8, message_type: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
     // The message type is the first byte of the transport header.
     let mut rule = vec![NftExpr::Protocol(protocol), Bits(0, vec![0xff], vec![message_type])];
     rule.extend_from_slice(rest);
@@ -301,7 +318,10 @@ fn message_rule(protocol: u8, message_type: u8, rest: &[NftExpr]) -> Vec<NftExpr
 
 /// Builds the last rules of an IP family's chain. They drop UDP from the DHCP server port or to the
 /// client port, so that the container cannot act as a DHCP server.
-fn drop_dhcp_replies_and_accept_rest(server_port: u16, client_port: u16) -> [Vec<NftExpr>; 4] {
+fn build_final_rules_dropping_dhcp_replies(
+    server_port: u16,
+    client_port: u16,
+) -> [Vec<NftExpr>; 4] {
     [
         vec![Port(Udp, PacketSide::Source, server_port), Drop],
         vec![Port(Udp, PacketSide::Destination, client_port), Drop],
@@ -329,15 +349,17 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
 
 /// Plans writing a new port's nftables table and then setting the port up. Returns no steps without
 /// port security, because the port is then created up.
-pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
-    let link_up_step =
-        SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
-    write_nft_table_step(record, None).into_iter().chain(link_up_step)
+pub(crate) fn plan_port_filter_then_link_up(
+    record: &AttachmentRecord,
+) -> impl Iterator<Item = Step> {
+    let link_up_step = SecuredPort::from_record(record)
+        .map(|port| Step::build_link_up_step(NetnsSide::Host, &port.name));
+    plan_writing_port_security_table(record, None).into_iter().chain(link_up_step)
 }
 
 /// Plans writing the port's nftables table. Returns `None` if the port has no port security, or if
 /// its settings are the same as in `before`.
-pub fn write_nft_table_step(
+pub fn plan_writing_port_security_table(
     record: &AttachmentRecord,
     before: Option<&AttachmentRecord>,
 ) -> Option<Step> {
@@ -348,7 +370,7 @@ pub fn write_nft_table_step(
 }
 
 /// Plans deleting the port's nftables table, after the port has been deleted.
-pub fn delete_nft_table_step(record: &AttachmentRecord) -> Option<Step> {
+pub fn plan_deleting_port_security_table(record: &AttachmentRecord) -> Option<Step> {
     // During a change that turns port security off, only the record from before that change still
     // shows that the port has a table.
     let port = SecuredPort::from_record(record)

@@ -9,7 +9,7 @@
 //! qdiscs by their handles: `6e70:` for netem, and `6e71:` for tbf.
 
 use crate::Step;
-use crate::step::shell_command::run_in;
+use crate::step::shell_command::format_command_in_target_netns;
 use crate::step::veth_step;
 use netpipe_base::{Error, NsenterPrefix, Result, command, split_words};
 use netpipe_lookup::NetnsSnapshot;
@@ -54,7 +54,7 @@ const MIN_FAIR_QUEUE_PACKETS: u32 = 128;
 const MAX_CODEL_TARGET_MICROS: u32 = 20_000_000;
 
 /// Computes the qdiscs with which all flows of a link share `rate`.
-pub fn compute_shared_rate_limit(rate: BytesPerSecond, mtu: u32) -> SharedRateLimit {
+pub fn compute_link_rate_limit_qdiscs(rate: BytesPerSecond, mtu: u32) -> SharedRateLimit {
     let frame = mtu.saturating_add(FRAME_OVERHEAD_BYTES);
     let mut tbf = build_tbf(rate, default_burst(rate, frame), DEFAULT_TBF_LATENCY);
     tbf.limit = tbf.limit.max(frame.saturating_mul(INITIAL_WINDOW_FRAMES));
@@ -195,7 +195,7 @@ pub fn find_qdisc_mismatch(
     netns_state: &NetnsSnapshot,
 ) -> Option<Box<(RootQdiscOwnership, ShapingQdiscs)>> {
     let desired = desired_qdiscs(record).ok()?;
-    let root = netns_state.root_qdisc(link.index);
+    let root = netns_state.classify_root_qdisc_owner(link.index);
     let foreign_root_is_in_the_way =
         matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty();
     let differs =
@@ -203,34 +203,38 @@ pub fn find_qdisc_mismatch(
     differs.then(|| Box::new((root, desired)))
 }
 
-pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
+pub fn build_qdisc_change_step(
+    name: &IfName,
+    desired: ShapingQdiscs,
+    before: ShapingQdiscs,
+) -> Step {
     Step::Shape(Box::new(ShapingStep { dev: name.clone(), desired, before }))
 }
 
 /// Plans shaping a new link, and with `enter_peer` also the other end of its veth pair.
 /// `enter_peer` is the command prefix that runs a program in that end's namespace.
-pub fn new_link_qdisc_steps(
+pub fn plan_shaping_new_link(
     record: &AttachmentRecord,
     enter_peer: Option<&NsenterPrefix>,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    if let Some(step) = initial_qdisc_step(record)? {
+    if let Some(step) = plan_initial_qdiscs(record)? {
         steps.push(step);
     }
-    if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view())
-        && let Some(step) = initial_qdisc_step(&peer_record)?
+    if let (Some(enter), Some(peer_record)) = (enter_peer, record.attachment_seen_from_veth_peer())
+        && let Some(step) = plan_initial_qdiscs(&peer_record)?
     {
-        steps.push(veth_step::step_in_peer_netns(enter, step));
+        steps.push(veth_step::wrap_step_for_peer_netns(enter, step));
     }
     Ok(steps)
 }
 
-fn initial_qdisc_step(record: &AttachmentRecord) -> Result<Option<Step>> {
+fn plan_initial_qdiscs(record: &AttachmentRecord) -> Result<Option<Step>> {
     let desired = desired_qdiscs(record)?;
     if desired.is_empty() {
         return Ok(None);
     }
-    Ok(Some(set_qdiscs_step(&record.owner.ifname, desired, ShapingQdiscs::default())))
+    Ok(Some(build_qdisc_change_step(&record.owner.ifname, desired, ShapingQdiscs::default())))
 }
 
 /// A step that replaces a link's qdiscs, with up to three netlink messages. The current root qdisc
@@ -259,13 +263,16 @@ impl ShapingStep {
         let Self { dev, desired, before } = self;
         let tc = |verb: &str, arguments: String| {
             let arguments = split_words(&arguments);
-            run_in(enter, &command!("tc qdisc", verb, "dev", dev, ..arguments))
+            format_command_in_target_netns(
+                enter,
+                &command!("tc qdisc", verb, "dev", dev, ..arguments),
+            )
         };
         // A netem qdisc is always the root, so adding or removing netem changes the root's kind.
         let root_kind_changes = before.netem.is_some() != desired.netem.is_some();
         let deletes_root = desired.is_empty()
             || (root_kind_changes && !before.is_empty())
-            || desired.shrinks_burst_of(before);
+            || desired.has_smaller_tbf_burst_than(before);
         let deletes_only_tbf = !root_kind_changes && before.tbf.is_some() && desired.tbf.is_none();
 
         let mut lines = Vec::new();
@@ -325,7 +332,7 @@ fn format_tbf_args(tbf: &Tbf) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{BytesPerSecond, ShapingStep, compute_shared_rate_limit, shape_to_qdiscs};
+    use super::{BytesPerSecond, ShapingStep, compute_link_rate_limit_qdiscs, shape_to_qdiscs};
     use crate::step::shell_command::join_lines;
     use netpipe_spec::TrafficShape;
     use netpipe_sys::qdisc::ShapingQdiscs;
@@ -356,7 +363,7 @@ mod tests {
         let rates = std::iter::successors(Some(125_u64), |rate| Some(rate * 9 / 8));
         for rate in rates.take_while(|rate| *rate <= 125_000_000_000) {
             for mtu in [1280, 1422, 1500, 9000] {
-                let limit = compute_shared_rate_limit(BytesPerSecond(rate), mtu);
+                let limit = compute_link_rate_limit_qdiscs(BytesPerSecond(rate), mtu);
                 let micros = |bytes: u32| u64::from(bytes) * 1_000_000 / rate;
                 let frame = mtu + 14;
                 assert!(limit.tbf.burst >= frame, "{limit:?}");

@@ -26,16 +26,16 @@ pub fn delete_link_step(record: &AttachmentRecord) -> Step {
 
 /// Plans removing the attachment's link. An Open vSwitch port is deleted first, so that the switch
 /// never looks for a missing link. A NIC of the host is moved back instead of being deleted.
-pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
+pub fn plan_removing_attachment_link(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
-        LinkKind::Phys => link_kind::physical_nic::return_to_host_steps(record)?,
+        LinkKind::Phys => link_kind::physical_nic::plan_returning_nic_to_host(record)?,
         LinkKind::Ipoib => {
             vec![Step::Ipoib(IpoibStep::Del(link_kind::record_to_ipoib_child(record)))]
         }
         _ => {
-            let mut steps: Vec<_> = ovs::delete_port_step(record).into_iter().collect();
+            let mut steps: Vec<_> = ovs::plan_deleting_ovs_port(record).into_iter().collect();
             steps.push(delete_link_step(record));
-            steps.extend(port_security::delete_nft_table_step(record));
+            steps.extend(port_security::plan_deleting_port_security_table(record));
             steps
         }
     })
@@ -47,12 +47,12 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
 /// Skips a route whose link is missing or down, or whose place another route has taken. Skips a
 /// sysctl that has been changed since, and those in `shared_sysctl_keys`, which other attachments
 /// rely on.
-pub fn restore_routes_and_sysctls_steps(
+pub fn plan_restoring_routes_and_sysctls(
     record: &AttachmentRecord,
     shared_sysctl_keys: &[String],
     netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
-    let mut steps = policy_routing_step::delete_rule_steps(record, &record.addresses);
+    let mut steps = policy_routing_step::plan_deleting_source_ip_rules(record, &record.addresses);
     for saved in &record.saved.routes {
         if can_restore_route(record, saved, netns_state) {
             steps.push(Step::AddRoute(saved.clone()));
@@ -60,7 +60,7 @@ pub fn restore_routes_and_sysctls_steps(
     }
     for saved in &record.saved.sysctls {
         if !shared_sysctl_keys.contains(&saved.key) {
-            steps.extend(restore_sysctl_step(record, saved, netns_state));
+            steps.extend(plan_restoring_saved_sysctl(record, saved, netns_state));
         }
     }
     steps
@@ -80,7 +80,7 @@ fn can_restore_route(
 }
 
 /// Plans giving a sysctl its `saved` value, if it still has the value that the attachment set.
-fn restore_sysctl_step(
+fn plan_restoring_saved_sysctl(
     record: &AttachmentRecord,
     saved: &Sysctl,
     netns_state: &NetnsSnapshot,
@@ -92,16 +92,16 @@ fn restore_sysctl_step(
     {
         return None;
     }
-    Some(Step::new_set_sysctl(NetnsSide::Target, saved.clone(), current))
+    Some(Step::build_set_sysctl_step(NetnsSide::Target, saved.clone(), current))
 }
 
 /// Plans the cleanup after the last attachment leaves a bridge: deletes the bridge's firewall
 /// rules, and the bridge itself if an attachment created it.
-pub fn unused_bridge_cleanup_steps(
+pub fn plan_unused_bridge_cleanup(
     record: &AttachmentRecord,
     rules: Vec<BridgeAcceptRule>,
 ) -> Vec<Step> {
-    let mut steps: Vec<_> = ovs::delete_unused_bridge_step(record).into_iter().collect();
+    let mut steps: Vec<_> = ovs::plan_deleting_unused_ovs_bridge(record).into_iter().collect();
     if record.kind != LinkKind::Bridge {
         return steps;
     }
@@ -164,16 +164,16 @@ pub fn is_unused_auto_vlan(
 
 /// Plans removing the addresses and leases that a crashed command was adding to an existing link.
 /// The record lists them in `adding` and `leasing.adding`.
-pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
+pub fn plan_rolling_back_added_addresses(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
-    let mut steps = lease::undo_interrupted_request_steps(record);
-    steps.extend(policy_routing_step::delete_rule_steps(record, &record.adding));
+    let mut steps = lease::plan_undoing_interrupted_lease_request(record);
+    steps.extend(policy_routing_step::plan_deleting_source_ip_rules(record, &record.adding));
     let adding = record.adding.iter();
-    steps.extend(adding.map(|ip| Step::new_delete_address(NetnsSide::Target, dev, *ip)));
+    steps.extend(adding.map(|ip| Step::build_delete_address_step(NetnsSide::Target, dev, *ip)));
     steps
 }
 
-pub fn delete_host_shim_step(shim: &HostShim) -> Step {
+pub fn plan_deleting_host_shim(shim: &HostShim) -> Step {
     Step::DelLink {
         side: NetnsSide::Host,
         name: shim.name.clone(),
@@ -184,7 +184,7 @@ pub fn delete_host_shim_step(shim: &HostShim) -> Step {
 
 /// Plans deleting the host's routes to these container addresses. Such routes exist only if the
 /// host reaches the container through its own macvlan or ipvlan link (a shim).
-pub fn delete_host_route_steps(
+pub fn plan_deleting_host_routes_to_container(
     record: &AttachmentRecord,
     addresses: &[IpNetwork],
 ) -> Result<Vec<Step>> {

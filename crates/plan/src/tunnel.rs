@@ -1,5 +1,5 @@
 //! Plans the kernel steps that make a GRE, VXLAN or Geneve tunnel match its record, and those that
-//! remove it. `converge_all_links_steps` serves creation, changes and repairs alike.
+//! remove it. `plan_converging_all_tunnel_links` serves creation, changes and repairs alike.
 //!
 //! A GRE or Geneve link has one remote address, so several peers need a link each, a *mesh*. Its
 //! links are isolated bridge ports, which do not forward to each other and so cannot form a loop.
@@ -34,7 +34,7 @@ struct DesiredBridgePort {
 /// Plans making each link of a tunnel match `record`. `links` has the kernel state of each link, in
 /// order. Returns no steps if all links already match. A port loses only the VLANs and isolation
 /// that `old_record` gave it, even if its link is recreated.
-pub fn converge_all_links_steps(
+pub fn plan_converging_all_tunnel_links(
     old_record: &TunnelRecord,
     record: &TunnelRecord,
     links: &[TunnelKernelState],
@@ -43,14 +43,15 @@ pub fn converge_all_links_steps(
     // include some that were added by hand.
     let sibling_vlans = links.iter().find_map(|kernel_state| kernel_state.vlans.as_ref());
     let mut steps = Vec::new();
-    for (link_record, kernel_state) in record.per_link_records().into_iter().zip(links) {
+    for (link_record, kernel_state) in record.split_into_record_per_link().into_iter().zip(links) {
         // Keep the port's `isolated` flag if someone else has set it, but not if netpipe set it
         // because the tunnel used to have several links.
-        let keeps_isolation = !old_record.is_mesh() && is_port_currently_isolated(kernel_state);
+        let keeps_isolation = !old_record.has_bridge_port_per_remote_host()
+            && is_port_currently_isolated(kernel_state);
         let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans);
         let port = DesiredBridgePort {
             is_first: link_record.name == record.name,
-            is_isolated: record.is_mesh() || keeps_isolation,
+            is_isolated: record.has_bridge_port_per_remote_host() || keeps_isolation,
             vlans: desired_port_vlans(
                 old_record,
                 record,
@@ -58,7 +59,7 @@ pub fn converge_all_links_steps(
                 bridge_default_pvid(kernel_state),
             ),
         };
-        steps.extend(converge_one_link_steps(&link_record, kernel_state, &port));
+        steps.extend(plan_converging_one_tunnel_link(&link_record, kernel_state, &port));
     }
     steps
 }
@@ -84,8 +85,9 @@ fn desired_port_vlans(
     };
     // Take back the old record's edits, which leaves the VLANs set by hand, and apply the new
     // edits.
-    let unrecorded_vlans = old_record.vlans.reverted_from(base_vlans, default_pvid);
-    record.vlans.applied_to(unrecorded_vlans, default_pvid)
+    let unrecorded_vlans =
+        old_record.vlans.port_vlans_with_edits_reverted(base_vlans, default_pvid);
+    record.vlans.port_vlans_with_edits_applied(unrecorded_vlans, default_pvid)
 }
 
 /// Returns the VLAN in which a new port of the bridge starts. A bridge that has yet to be created
@@ -99,7 +101,7 @@ fn is_port_currently_isolated(kernel_state: &TunnelKernelState) -> bool {
 }
 
 /// Plans making one link of the tunnel match `record`, which describes that link alone.
-fn converge_one_link_steps(
+fn plan_converging_one_tunnel_link(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,
     port: &DesiredBridgePort,
@@ -115,13 +117,20 @@ fn converge_one_link_steps(
         steps.extend(create_bridge_steps(record, kernel_state));
     }
     match existing {
-        Some(tunnel) => steps.extend(update_link_steps(record, &tunnel.link)),
-        None => steps.extend([add_link_step(record), mark_link_step(record)]),
+        Some(tunnel) => steps.extend(plan_tunnel_alias_and_mtu_update(record, &tunnel.link)),
+        None => steps
+            .extend([plan_tunnel_link_creation(record), plan_setting_tunnel_owner_alias(record)]),
     }
 
     if let Some(bridge_name) = &record.bridge {
-        steps.extend(join_bridge_steps(record, bridge_name, kernel_state, existing, port));
-    } else if gains_ipv6(record, existing) {
+        steps.extend(plan_tunnel_bridge_membership(
+            record,
+            bridge_name,
+            kernel_state,
+            existing,
+            port,
+        ));
+    } else if will_link_become_ipv6_capable(record, existing) {
         // Ignore router advertisements: the remote end may be in a container, which could pose as a
         // router.
         steps.extend(bridge::disable_accept_ra_step(
@@ -131,30 +140,35 @@ fn converge_one_link_steps(
     }
 
     if !existing.is_some_and(|tunnel| tunnel.link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Host, &record.name));
+        steps.push(Step::build_link_up_step(NetnsSide::Host, &record.name));
     }
     let link_exists = existing.is_some();
-    steps.extend(address_route_and_peer_steps(record, kernel_state, link_exists));
+    steps.extend(plan_tunnel_addresses_routes_and_peers(record, kernel_state, link_exists));
     steps
 }
 
-fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
+fn plan_tunnel_alias_and_mtu_update(record: &TunnelRecord, link: &Link) -> Vec<Step> {
     let mut steps = Vec::new();
     if link.alias != Some(record.owner_mark()) {
-        steps.push(mark_link_step(record));
+        steps.push(plan_setting_tunnel_owner_alias(record));
     }
     if link.mtu != record.port_mtu() {
-        steps.push(Step::new_set_mtu(NetnsSide::Host, &record.name, record.port_mtu(), link.mtu));
+        steps.push(Step::build_set_mtu_step(
+            NetnsSide::Host,
+            &record.name,
+            record.port_mtu(),
+            link.mtu,
+        ));
     }
     steps
 }
 
-fn mark_link_step(record: &TunnelRecord) -> Step {
+fn plan_setting_tunnel_owner_alias(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Mark { name: record.name.clone(), alias: record.owner_mark() })
 }
 
 /// Returns whether the link gets IPv6, because it is created or its MTU becomes large enough.
-fn gains_ipv6(record: &TunnelRecord, existing: Option<&KernelTunnel>) -> bool {
+fn will_link_become_ipv6_capable(record: &TunnelRecord, existing: Option<&KernelTunnel>) -> bool {
     let had_ipv6 = existing.is_some_and(|tunnel| tunnel.link.mtu >= IPV6_MIN_MTU);
     !had_ipv6 && record.mtu >= IPV6_MIN_MTU
 }
@@ -164,34 +178,36 @@ fn gains_ipv6(record: &TunnelRecord, existing: Option<&KernelTunnel>) -> bool {
 fn create_bridge_steps(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> Vec<Step> {
     let accept_ra = kernel_state.accept_ra.as_deref();
     match (&record.bridge, &kernel_state.bridge) {
-        (_, Some(existing_bridge)) => {
-            bridge::finish_creation_steps(existing_bridge, Some(record.store), accept_ra)
-                .unwrap_or_default()
-        }
+        (_, Some(existing_bridge)) => bridge::plan_finishing_half_created_bridge(
+            existing_bridge,
+            Some(record.store),
+            accept_ra,
+        )
+        .unwrap_or_default(),
         (Some(bridge_name), None) => {
             let store = Some(record.store);
-            let owner = record.owner_id();
+            let owner = record.host_and_tunnel_part_of_owner_mark();
             bridge::create_bridge_steps(bridge_name, store, &owner, Some(record.mtu), accept_ra)
         }
         (None, None) => Vec::new(),
     }
 }
 
-fn add_link_step(record: &TunnelRecord) -> Step {
+fn plan_tunnel_link_creation(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Add(NewTunnelLink {
         name: record.name.clone(),
         encap: record.encap.clone(),
-        dev: record.bound_dev().cloned(),
+        dev: record.bound_underlay_device().cloned(),
         mac: record.mac,
         mtu: record.port_mtu(),
         fragments: record.fragments,
-        group: record.creation_group(),
+        group: record.interface_group_marking_new_link(),
     }))
 }
 
 /// Plans making the tunnel's link a port of its bridge, and adjusting that bridge. `existing` is
 /// `None` if the link is being created.
-fn join_bridge_steps(
+fn plan_tunnel_bridge_membership(
     record: &TunnelRecord,
     bridge_name: &IfName,
     kernel_state: &TunnelKernelState,
@@ -203,7 +219,7 @@ fn join_bridge_steps(
     // A port's VLANs take effect only if the bridge filters by VLAN.
     let is_filtering = bridge.is_some_and(|bridge| bridge.vlan_filtering);
     if port.is_first && record.port_vlans().is_some() && !is_filtering {
-        steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge_name)));
+        steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(bridge_name)));
     }
 
     // A link that is a port of the bridge already is adjusted in place, and any other link joins
@@ -212,10 +228,15 @@ fn join_bridge_steps(
         && let Some(current_vlans) = &kernel_state.vlans
     {
         let is_isolated = is_port_currently_isolated(kernel_state);
-        steps.extend(configure_port_steps(&record.name, port, is_isolated, current_vlans.clone()));
+        steps.extend(plan_port_vlans_and_isolation(
+            &record.name,
+            port,
+            is_isolated,
+            current_vlans.clone(),
+        ));
     } else {
         let is_up = existing.is_some_and(|tunnel| tunnel.link.up);
-        steps.extend(add_port_steps(record, bridge_name, kernel_state, port, is_up));
+        steps.extend(plan_adding_tunnel_to_bridge(record, bridge_name, kernel_state, port, is_up));
     }
 
     // Set the bridge's MTU only after the link has joined: a bridge whose MTU was never set follows
@@ -236,7 +257,7 @@ fn join_bridge_steps(
 
 /// Plans adding a link to its bridge. A link that needs VLANs or isolation is down while it joins, so
 /// that no frame passes in the bridge's default VLAN or before the port is isolated.
-fn add_port_steps(
+fn plan_adding_tunnel_to_bridge(
     record: &TunnelRecord,
     bridge_name: &IfName,
     kernel_state: &TunnelKernelState,
@@ -244,10 +265,11 @@ fn add_port_steps(
     is_up: bool,
 ) -> Vec<Step> {
     let old_master = None;
-    let mut steps = vec![Step::new_set_master(&record.name, Some(bridge_name), old_master)];
+    let mut steps =
+        vec![Step::build_master_change_step(&record.name, Some(bridge_name), old_master)];
     let starts_isolated = false;
     let initial_vlans = PortVlans::from_default_pvid(bridge_default_pvid(kernel_state));
-    steps.extend(configure_port_steps(&record.name, port, starts_isolated, initial_vlans));
+    steps.extend(plan_port_vlans_and_isolation(&record.name, port, starts_isolated, initial_vlans));
 
     // A link that is up would forward as soon as it joins, so set it down before these steps and up
     // after them.
@@ -261,7 +283,7 @@ fn add_port_steps(
     steps
 }
 
-fn configure_port_steps(
+fn plan_port_vlans_and_isolation(
     name: &IfName,
     desired: &DesiredBridgePort,
     is_isolated: bool,
@@ -286,7 +308,7 @@ fn configure_port_steps(
     steps
 }
 
-fn address_route_and_peer_steps(
+fn plan_tunnel_addresses_routes_and_peers(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,
     link_exists: bool,
@@ -300,7 +322,7 @@ fn address_route_and_peer_steps(
 
     for &ip in &record.addresses {
         if is_missing(&kernel_state.addresses, &ip) {
-            steps.push(Step::new_add_address(NetnsSide::Host, name, ip));
+            steps.push(Step::build_add_address_step(NetnsSide::Host, name, ip));
         }
     }
     for &to in &record.routes {
@@ -356,14 +378,18 @@ pub fn delete_link_step(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Del {
         name: record.name.clone(),
         mark: Some(record.owner_mark()),
-        group: record.creation_group(),
+        group: record.interface_group_marking_new_link(),
     })
 }
 
 /// Plans removing a tunnel, with its addresses, routes and peers, and restoring its bridge's MTU.
 /// Unless `bridge_is_used`, also removes an automatically created bridge that is left empty.
-pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
-    let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
+pub fn plan_deleting_tunnel_and_unused_bridge(
+    record: &TunnelRecord,
+    bridge_is_used: bool,
+) -> Vec<Step> {
+    let mut steps =
+        Vec::from_iter(record.split_into_record_per_link().iter().map(delete_link_step));
     let Some(bridge_name) = &record.bridge else {
         return steps;
     };
@@ -380,7 +406,10 @@ pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool
     if !bridge_is_used {
         steps.push(Step::DelUnusedBridge {
             name: bridge_name.clone(),
-            mac: Some(bridge::derive_bridge_mac(&record.owner_id(), bridge_name)),
+            mac: Some(bridge::derive_bridge_mac(
+                &record.host_and_tunnel_part_of_owner_mark(),
+                bridge_name,
+            )),
             mark: auto_bridge_owner_mark(Some(record.store)),
         });
     }

@@ -119,8 +119,8 @@ pub fn build_tunnel_table(
             vec![SetKeyField::Number(number), SetKeyField::Address(selector.family, side)]
         };
         let path_key = [peer_key(Destination), vec![SetKeyField::Link(Destination)]].concat();
-        sets.insert(declare_set(&peers_set, &peer_key(Source)));
-        sets.insert(declare_set(&paths_set, &path_key));
+        sets.insert(build_empty_nft_set(&peers_set, &peer_key(Source)));
+        sets.insert(build_empty_nft_set(&paths_set, &path_key));
 
         for peer in &allowed.peers {
             let key = [NftValue::Number(number), NftValue::Address(*peer)];
@@ -150,7 +150,7 @@ pub fn build_tunnel_table(
                 table.elements.insert(SetElement::new(&unbound_set, &key, &[]));
             }
             for source in &allowed.unbound_sources {
-                sets.insert(declare_set(&unbound_set, &peer_key(Destination)));
+                sets.insert(build_empty_nft_set(&unbound_set, &peer_key(Destination)));
                 let mut terms = Vec::from_iter(source.map(|ip| NftExpr::Within(Source, ip.into())));
                 terms.extend([NftExpr::In(unbound_set.clone(), peer_key(Destination)), Accept]);
                 output.push(selector.build_rule("by any interface", terms));
@@ -191,12 +191,12 @@ pub fn build_tunnel_table(
 
 fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, AllowedPeers<'_>> {
     let mut allowed_by_selector = BTreeMap::<_, AllowedPeers<'_>>::new();
-    for record in records.iter().filter(|record| record.has_listed_peers()) {
+    for record in records.iter().filter(|record| record.is_not_multicast_tunnel()) {
         let allowed = allowed_by_selector.entry(PacketSelector::of(record)).or_default();
         allowed.is_vxlan_link |= record.encap.kind == TunnelKind::Vxlan && !record.ovs;
         allowed.peers.extend(record.remotes());
         for peer in record.remotes() {
-            let path = record.path_to(peer);
+            let path = record.allowed_egress_path_to_peer(peer);
             if path.is_some_and(PeerPath::is_unbound) {
                 allowed.unbound_peers.insert(peer);
                 allowed.unbound_sources.insert(record.fixed_source_ip());
@@ -210,7 +210,7 @@ fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, A
     allowed_by_selector
 }
 
-fn declare_set(name: &str, key: &[SetKeyField]) -> NftSet {
+fn build_empty_nft_set(name: &str, key: &[SetKeyField]) -> NftSet {
     NftSet::new(name, &Vec::from_iter(key.iter().map(|field| field.key_type())), &[])
 }
 

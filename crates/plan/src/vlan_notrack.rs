@@ -135,7 +135,7 @@ fn build_base_chain(bridges: &[VlanFilteringBridge]) -> NftChain {
         }
         rules.push(vec![is_of_family(), Jump(chain)]);
     }
-    NftChain::new_base("prerouting", NfHook::Prerouting, CHAIN_PRIORITY, rules)
+    NftChain::new_filter_base_chain("prerouting", NfHook::Prerouting, CHAIN_PRIORITY, rules)
 }
 
 /// Builds the chain of one IP family. It exempts all frames of some ports, and of other ports only
@@ -156,5 +156,5 @@ fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
     // base chain's `ToOwnMac` does not cover.
     rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
     rules.push(vec![is_fragment, is_from_port_with(ConntrackExemptionScope::Fragments), NoTrack]);
-    NftChain::new_regular(family_chain_name(family), rules)
+    NftChain::new_chain_without_hook(family_chain_name(family), rules)
 }

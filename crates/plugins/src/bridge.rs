@@ -24,7 +24,7 @@ pub fn create_if_missing(
         return Ok(());
     }
 
-    netpipe_host::ownership::check_may_create(ctx, name)?;
+    netpipe_host::ownership::claim_link_name_unless_foreign_awaited(ctx, name)?;
 
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let bridge_config = DesiredBridgeConfig {
@@ -56,5 +56,5 @@ pub fn is_in_use(ctx: &Context, name: &IfName, initial_addresses: &[IpNetwork]) 
         !bridge_info.ports.is_empty()
             || bridge_info.addresses.iter().any(|address| !initial_addresses.contains(&address.ip))
     });
-    Ok(has_ports_or_addresses || ctx.is_link_used(name)?)
+    Ok(has_ports_or_addresses || ctx.is_link_used_by_any_attachment(name)?)
 }

@@ -72,12 +72,12 @@ fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
         rename_macvlan_or_ipvlan_mode_key(options, kind)?;
     }
-    take_ipvlan_flag(options)
+    remove_and_validate_ipvlan_flag(options)
 }
 
 /// Removes Docker's `ipvlan_flag`, which says whether the ipvlans of one parent reach each other.
 /// netpipe's always do, so only the value `bridge` is accepted.
-fn take_ipvlan_flag(options: &mut DriverOptionMap) -> Result<()> {
+fn remove_and_validate_ipvlan_flag(options: &mut DriverOptionMap) -> Result<()> {
     if !options.contains_key("ipvlan_flag") {
         return Ok(());
     }
@@ -126,7 +126,7 @@ pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Opti
     options.remove(key).as_ref().map(json_to_string)
 }
 
-pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
+pub(super) fn get_macvlan_or_ipvlan_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
     options.get("mode")?.as_str()?.parse().ok()
 }
 

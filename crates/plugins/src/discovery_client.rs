@@ -29,8 +29,8 @@ const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 ///
 /// Nothing happens unless `record` connects an engine's container to a network. A failure is only
 /// logged.
-pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
-    if record.is_discovery_candidate()
+pub(crate) fn enable_discovery_api_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
+    if record.is_engine_container_in_network()
         && let Err(error) = register_and_await_port(ctx, id, record)
     {
         // The container's link exists, so let the container start. Log to syslog, because engines
@@ -71,7 +71,8 @@ fn wait_for_open_port(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let container_start_timeout = None;
     let container = ctx.resolve_target(&record.owner.target, container_start_timeout)?;
 
-    let retry_timer = ctx.interrupt.retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
+    let retry_timer =
+        ctx.interrupt.new_interruptible_retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
     let is_open =
         || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
     while !container.netns.run_inside(is_open)? {

@@ -47,7 +47,7 @@ impl PluginNetworkOptions {
         // `json` and `verbose` only affect a command's output, so accept and ignore them.
         driver_options.take_flag("json")?;
         driver_options.take_flag("verbose")?;
-        if let Some(key) = driver_options.first_present_key::<TunnelEncapOptions>() {
+        if let Some(key) = driver_options.first_given_option_name::<TunnelEncapOptions>() {
             let message = format!(
                 "`{key}` applies only to a tunnel, which this engine's networks do not have"
             );

@@ -77,7 +77,7 @@ impl ReconciledObject for AttachmentObject {
         let drift = checker.find_drift(record)?;
         Ok(ObjectDiff {
             lines: drift.iter().map(ToString::to_string).collect(),
-            remedy: choose_remedy(record, &drift),
+            remedy: choose_remedy_for_attachment_drift(record, &drift),
             rebuild: needs_new_link(record, &drift),
             restarted: has_either_end_restarted(&drift),
             may_be_intentional: is_drift_from_chained_plugin(record, &drift)
@@ -135,7 +135,7 @@ impl ReconciledObject for AttachmentObject {
             watch_keys.extend(WatchKey::for_links(&outer_vlan));
         }
         watch_keys.extend(target_watch_keys(record));
-        if let Some(peer_end) = record.peer_view() {
+        if let Some(peer_end) = record.attachment_seen_from_veth_peer() {
             watch_keys.extend(target_watch_keys(&peer_end));
         }
         watch_keys.extend(switch_or_router_watch_keys(ctx, record));
@@ -155,12 +155,15 @@ impl ReconciledObject for AttachmentObject {
 }
 
 /// Chooses the remedy by the first item of `drift`. Returns `None` if nothing needs doing.
-fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftRemedy> {
+fn choose_remedy_for_attachment_drift(
+    record: &AttachmentRecord,
+    drift: &[Drift],
+) -> Option<DriftRemedy> {
     // The host matches the record, but a command may still have left the record unfinished.
     let Some(first_item) = drift.first() else {
         return record.is_unfinished().then_some(DriftRemedy::Repair);
     };
-    Some(match drift_at_either_end(first_item) {
+    Some(match unwrap_peer_drift(first_item) {
         Drift::Stopped(name) => DriftRemedy::Start(record.engine_program(), name.clone()),
         Drift::TargetGone(_) => DriftRemedy::Prune,
         Drift::TargetUnreadable(_) => DriftRemedy::Unknown,
@@ -170,11 +173,11 @@ fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftReme
 }
 
 fn has_either_end_restarted(drift: &[Drift]) -> bool {
-    drift.iter().any(|item| *drift_at_either_end(item) == Drift::NewNamespace)
+    drift.iter().any(|item| *unwrap_peer_drift(item) == Drift::NewNamespace)
 }
 
 /// Unwraps `Drift::Peer`, so that a difference counts alike at either end of a veth pair.
-fn drift_at_either_end(item: &Drift) -> &Drift {
+fn unwrap_peer_drift(item: &Drift) -> &Drift {
     match item {
         Drift::Peer(peer_drift) => peer_drift,
         local_drift => local_drift,
@@ -247,7 +250,7 @@ fn prune_with_stopped_target(
     }
 
     // The record stays. Only clean up what the container has left on the host.
-    if ovs_side::remove_dead_port(ctx, record)? {
+    if ovs_side::remove_ovs_port_if_link_is_gone(ctx, record)? {
         let message = "removed its port from Open vSwitch, the target is not running";
         return Ok(Some(PruneOutcome::Other(message.into())));
     }
@@ -359,7 +362,10 @@ fn needs_bridge_rules(record: &AttachmentRecord) -> bool {
     record.kind == LinkKind::Bridge && record.firewall && !record.is_unfinished()
 }
 
-pub(super) fn list_rules_of_bridge(ctx: &Context, bridge: IfName) -> Result<ReconciledObjects> {
+pub(super) fn list_firewall_objects_of_bridge(
+    ctx: &Context,
+    bridge: IfName,
+) -> Result<ReconciledObjects> {
     let registry = ctx.registry()?;
     for owner in registry.attachment_ids_on_link(&bridge)? {
         if let Ok(Some(record)) = registry.attachment(&owner)
@@ -382,7 +388,7 @@ struct BridgeFirewallRules {
 
 impl BridgeFirewallRules {
     /// Returns the accept rules that the bridge needs and lacks. A missing bridge needs none.
-    fn find_missing(&self, ctx: &Context) -> Result<Vec<BridgeAcceptRule>> {
+    fn list_accept_rules_bridge_lacks(&self, ctx: &Context) -> Result<Vec<BridgeAcceptRule>> {
         let mut netlink = ctx.open_host_netlink()?;
         let Some(bridge) = links::find(&mut netlink, &self.bridge)?.filter(Link::is_bridge) else {
             return Ok(Vec::new());
@@ -408,14 +414,14 @@ impl ReconciledObject for BridgeFirewallRules {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let missing = self.find_missing(checker.ctx)?.into_iter();
+        let missing = self.list_accept_rules_bridge_lacks(checker.ctx)?.into_iter();
         let lines = missing.map(|rule| Drift::NoRule(Box::new(rule)).to_string());
         Ok(ObjectDiff::from_lines(lines.collect()))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let _lock = ctx.lock_bridge(&self.bridge)?;
-        let steps = [Step::AddRules(self.find_missing(ctx)?)];
+        let steps = [Step::AddRules(self.list_accept_rules_bridge_lacks(ctx)?)];
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
         // Accept rules may not be enough, so warn about other rules that still block the bridge.
         netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |collector| {

@@ -13,18 +13,18 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::vlan_notrack;
 use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, VlanBridgeNotrackSnapshot};
-use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
+use netpipe_plan::link_kind::bridge::plan_disabling_risky_mcast_snooping;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
 /// The multicast snooping and connection tracking of all bridges, reconciled as one object.
 pub(super) struct ReconciledBridgeDefaults {
-    pub kernel_defaults: KernelDefaults,
+    pub kernel_defaults: BridgeDefaultsDriftPolicy,
 }
 
 /// How to treat multicast snooping that is on, and a missing notrack table.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum KernelDefaults {
+pub(super) enum BridgeDefaultsDriftPolicy {
     /// Accepts them, because most bridges work all the same. `status` warns where they do harm.
     Tolerate,
     /// Reports them as drift, so that a repair corrects them.
@@ -40,16 +40,17 @@ impl ReconciledBridgeDefaults {
         if list_snooping_or_vlan_bridges(ctx)?.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Self { kernel_defaults: KernelDefaults::ReportAsDrift }))
+        Ok(Some(Self { kernel_defaults: BridgeDefaultsDriftPolicy::ReportAsDrift }))
     }
 
     fn has_snooping_drift(&self, link: &Link) -> bool {
-        self.kernel_defaults == KernelDefaults::ReportAsDrift && must_disable_snooping(link)
+        self.kernel_defaults == BridgeDefaultsDriftPolicy::ReportAsDrift
+            && must_disable_snooping(link)
     }
 
     /// Returns whether the notrack table is outdated, or is missing and that is not tolerated.
     fn has_notrack_table_drift(&self, snapshot: &VlanBridgeNotrackSnapshot) -> bool {
-        if snapshot.table.is_none() && self.kernel_defaults == KernelDefaults::Tolerate {
+        if snapshot.table.is_none() && self.kernel_defaults == BridgeDefaultsDriftPolicy::Tolerate {
             return false;
         }
         vlan_notrack::is_nft_table_outdated(snapshot)
@@ -86,7 +87,7 @@ impl ReconciledObject for ReconciledBridgeDefaults {
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let mut host = ctx.open_host_netlink()?;
         for link in links::list(&mut host)? {
-            if let Some(step) = disable_mcast_snooping_step(&link) {
+            if let Some(step) = plan_disabling_risky_mcast_snooping(&link) {
                 run_step_without_rollback(ctx, &mut host, step)?;
             }
         }
@@ -119,5 +120,5 @@ fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
 /// Returns whether `link` is one of netpipe's bridges, on which multicast snooping is still on and
 /// could cut ports off.
 fn must_disable_snooping(link: &Link) -> bool {
-    disable_mcast_snooping_step(link).is_some()
+    plan_disabling_risky_mcast_snooping(link).is_some()
 }

@@ -22,7 +22,8 @@ impl DriverBridgesObject {
 
 pub(super) fn remove_unused_isolation(ctx: &Context, report: &mut PruneReport) {
     let message = "table netpipe-drivers: removed, no network needs it";
-    report.add_outcome(message.into(), driver_bridges::remove_unused_isolation(ctx));
+    report
+        .record_prune_action_or_error(message.into(), driver_bridges::remove_unused_isolation(ctx));
 }
 
 impl ReconciledObject for DriverBridgesObject {
@@ -35,16 +36,16 @@ impl ReconciledObject for DriverBridgesObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let plan = driver_bridges::plan_reported_changes(checker.ctx)?;
+        let plan = driver_bridges::plan_isolation_changes_counted_as_drift(checker.ctx)?;
         Ok(ObjectDiff::from_lines(plan.into_descriptions()))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        driver_bridges::repair_driver_bridges(ctx).map(drop)
+        driver_bridges::reresolve_store_and_converge_isolation(ctx).map(drop)
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(driver_bridges::plan_reported_changes(ctx)?.into_shell_commands())
+        Ok(driver_bridges::plan_isolation_changes_counted_as_drift(ctx)?.into_shell_commands())
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {

@@ -49,8 +49,10 @@ impl ReconciledObject for BridgeRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        if let Some(awaited) = ownership::find_wait_for_recorded_bridge(checker.ctx, &self.name)? {
-            return Ok(ObjectDiff::for_wait(awaited));
+        if let Some(awaited) =
+            ownership::find_unavailable_bridge_taken_by_manager(checker.ctx, &self.name)?
+        {
+            return Ok(ObjectDiff::from_awaited_link(awaited));
         }
         bridge::repair::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
     }
@@ -65,7 +67,7 @@ impl ReconciledObject for BridgeRecord {
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
         // A command holds these locks while it works, so taking and dropping them waits for it.
-        drop(ctx.lock_link_changes()?);
+        drop(ctx.lock_bridge_and_tunnel_changes()?);
         ctx.lock_bridge(&self.name).map(drop)
     }
 
@@ -95,13 +97,13 @@ pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
             }),
         }
     };
-    let results = ctx.registry()?.tunnel_record_results()?;
+    let results = ctx.registry()?.list_tunnels_with_decode_errors()?;
     Ok(results.into_iter().map(to_object).collect())
 }
 
 macro_rules! impl_lifecycle_methods {
     () => {
-        impl_lifecycle_methods!(plan_repair: plan_missing_parts);
+        impl_lifecycle_methods!(plan_repair: plan_creating_missing_host_config);
     };
     (plan_repair: $plan_repair:ident) => {
         fn label(&self) -> String {
@@ -124,20 +126,23 @@ macro_rules! impl_lifecycle_methods {
 
         fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
             // A command holds these locks while it works, so taking and dropping them waits for it.
-            drop(ctx.lock_link_changes()?);
+            drop(ctx.lock_bridge_and_tunnel_changes()?);
             self.lock(ctx).map(drop)
         }
     };
 }
 
-fn plan_missing_parts(ctx: &Context, record: &impl HostLifecycleRecord) -> Result<Vec<Step>> {
+fn plan_creating_missing_host_config(
+    ctx: &Context,
+    record: &impl HostLifecycleRecord,
+) -> Result<Vec<Step>> {
     record.plan_creation(ctx, &mut ctx.open_host_netlink()?)
 }
 
 fn plan_tunnel_repair(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
-    match tunnel::hosts::plan_following(ctx, record)? {
+    match tunnel::hosts::plan_update_to_current_endpoint_ips(ctx, record)? {
         Some(steps) => Ok(steps),
-        None => plan_missing_parts(ctx, record),
+        None => plan_creating_missing_host_config(ctx, record),
     }
 }
 
@@ -149,8 +154,8 @@ impl ReconciledObject for TunnelRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        if let Some(awaited) = tunnel::find_awaited_bridge(checker.ctx, self)? {
-            return Ok(ObjectDiff::for_wait(awaited));
+        if let Some(awaited) = tunnel::find_missing_foreign_bridge_of_tunnel(checker.ctx, self)? {
+            return Ok(ObjectDiff::from_awaited_link(awaited));
         }
         let mut diff = ObjectDiff::from_lines(tunnel::find_drift(checker.ctx, self)?);
         diff.awaits_address =
@@ -159,7 +164,7 @@ impl ReconciledObject for TunnelRecord {
     }
 
     fn list_ports_in_bridge(&self, _ctx: &Context, _bridge: &IfName) -> Vec<IfName> {
-        let links = self.per_link_records().into_iter();
+        let links = self.split_into_record_per_link().into_iter();
         links.map(|link| link.name).collect()
     }
 
@@ -170,18 +175,20 @@ impl ReconciledObject for TunnelRecord {
             bridge::repair::recreate_if_missing(ctx, name)?;
         }
 
-        netpipe_tenants::guarded_host_tunnel::finish_killed_change_and_add_rules(ctx, self)?;
+        netpipe_tenants::guarded_host_tunnel::resume_tunnel_command_then_guard_it(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
             ovs_tunnel::adopt_if_unrecorded(ctx, &self.name)?;
         }
         // A host that cannot be followed must not keep the links to the others from being repaired.
-        let followed = netpipe_tenants::guarded_host_tunnel::follow_hosts(ctx, &self.name);
+        let followed = netpipe_tenants::guarded_host_tunnel::move_tunnel_ends_to_current_host_ips(
+            ctx, &self.name,
+        );
         lifecycle::repair_port_route_or_tunnel(ctx, self).and(followed)
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let links = self.per_link_records();
+        let links = self.split_into_record_per_link();
         let link_names = links.iter().map(|link| &link.name);
         let mut watch_keys =
             link_and_routing_watch_keys(self.bridge.iter().chain(&self.dev).chain(link_names));
@@ -201,9 +208,10 @@ impl ReconciledObject for NicPortRecord {
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         if self.lifecycle.is_active()
-            && let Some(awaited) = ownership::find_wait_for_port(checker.ctx, self)?
+            && let Some(awaited) =
+                ownership::find_unavailable_foreign_bridge_of_port(checker.ctx, self)?
         {
-            return Ok(ObjectDiff::for_wait(awaited));
+            return Ok(ObjectDiff::from_awaited_link(awaited));
         }
         lifecycle::describe_kernel_drift_from_record(checker.ctx, self).map(ObjectDiff::from_lines)
     }

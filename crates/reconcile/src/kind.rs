@@ -233,7 +233,7 @@ impl ObjectId {
     }
 
     /// Returns the ID of the table and routes that the host needs as a member of tenants' networks.
-    pub fn for_host_member() -> Self {
+    pub fn for_host_tenant_membership() -> Self {
         Self {
             kind: ObjectKind::Nat,
             // This object has the same kind as the host's NAT, and differs from it by its key.
@@ -251,10 +251,13 @@ impl ObjectId {
                 attachment::attachments_to_reconciled_objects(list)
             }
             ParsedKey::StrayLink { netns_cookie } => {
-                let strays = stray_links::find_in_host_and_netns(ctx, netns_cookie)?;
+                let strays =
+                    stray_links::find_stray_links_on_host_and_one_netns(ctx, netns_cookie)?;
                 box_as_reconciled_objects(strays.into_iter().map(Ok))
             }
-            ParsedKey::BridgeRules(bridge) => attachment::list_rules_of_bridge(ctx, bridge)?,
+            ParsedKey::BridgeRules(bridge) => {
+                attachment::list_firewall_objects_of_bridge(ctx, bridge)?
+            }
             ParsedKey::Other => self.kind.list_objects(ctx)?,
         };
 

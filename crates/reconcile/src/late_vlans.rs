@@ -10,14 +10,16 @@ use netpipe_attach::check::DriftChecker;
 use netpipe_base::{NsenterPrefix, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
-use netpipe_host::bridge::host_paths::host_vlans::{self, LateHostVlan};
+use netpipe_host::bridge::host_paths::host_vlans::{self, FilteredOutHostVlanLink};
 use netpipe_spec::escape_and_truncate;
 
 pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    Ok(box_as_reconciled_objects(host_vlans::list_late_vlans(ctx)?.into_iter().map(Ok)))
+    Ok(box_as_reconciled_objects(
+        host_vlans::list_host_vlan_links_blocked_by_filtering(ctx)?.into_iter().map(Ok),
+    ))
 }
 
-impl ReconciledObject for LateHostVlan {
+impl ReconciledObject for FilteredOutHostVlanLink {
     fn label(&self) -> String {
         format!("interface {}", escape_and_truncate(&self.interface))
     }

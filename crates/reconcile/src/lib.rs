@@ -32,7 +32,7 @@ pub use attachment::AttachmentObject;
 pub use kind::{ObjectId, ObjectKind};
 pub use object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, WatchKey,
-    list_names_referring_to_object, suspend_waiting_object,
+    list_names_referring_to_object, set_ports_down_while_bridge_is_missing,
 };
 pub use pass::{
     ObjectReconcileOutcome, ReconcileScope, check_or_repair_object, check_or_repair_scope,

@@ -11,10 +11,12 @@ use crate::object::{ObjectDiff, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links, pause};
-use netpipe_exec::host_input::takes_any_ipv4_sender;
-use netpipe_exec::link_local::{sync_link, sync_ovs_bridge};
-use netpipe_lookup::attach_point::is_bridge_owner_mark;
-use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_exec::host_input::is_rp_filter_off_for_link;
+use netpipe_exec::link_local::{
+    mark_ovs_bridge_and_sync_link_local, sync_link_local_ip_and_host_input,
+};
+use netpipe_lookup::attach_point::is_mark_of_netpipe_created_bridge;
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
 use netpipe_plan::link_local::{LinkLocalChange, is_managed, plan_change};
 use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;
@@ -29,7 +31,7 @@ pub(super) struct LinkLocalAddressesObject;
 impl LinkLocalAddressesObject {
     /// Returns the object if there is something to repair.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
-        Ok((!list_wrong_links(ctx)?.is_empty()).then_some(Self))
+        Ok((!list_links_needing_link_local_change(ctx)?.is_empty()).then_some(Self))
     }
 }
 
@@ -47,20 +49,20 @@ impl ReconciledObject for LinkLocalAddressesObject {
             LinkLocalChange::Remove(_) => format!("containers reach the host on `{}`", link.name),
             LinkLocalChange::Add(_) => format!("`{}` has none, which IPv6 needs", link.name),
         };
-        let lines = list_wrong_links(checker.ctx)?.into_iter().map(describe);
+        let lines = list_links_needing_link_local_change(checker.ctx)?.into_iter().map(describe);
         Ok(ObjectDiff::from_lines(lines.collect()))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let mut host = ctx.open_host_netlink()?;
-        for (link, _) in list_wrong_links(ctx)? {
+        for (link, _) in list_links_needing_link_local_change(ctx)? {
             let name: IfName = link.name.parse()?;
             // A command may be adding an address to a bridge.
             let _lock = if is_veth(&link) { None } else { Some(ctx.lock_bridge(&name)?) };
             if is_managed(&link) {
-                sync_link(&mut host, &link.name)?;
+                sync_link_local_ip_and_host_input(&mut host, &link.name)?;
             } else {
-                sync_ovs_bridge(&mut host, &name)?;
+                mark_ovs_bridge_and_sync_link_local(&mut host, &name)?;
             }
         }
         Ok(())
@@ -71,12 +73,12 @@ fn is_veth(link: &Link) -> bool {
     link.kind.as_deref() == Some("veth")
 }
 
-fn list_wrong_links(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
+fn list_links_needing_link_local_change(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
     let mut host = ctx.open_host_netlink()?;
     let mut candidates = links::list(&mut host)?;
     candidates.retain(|link| {
         let is_settled_port = is_veth(link) && link.addr_gen_mode == AddrGenMode::NONE;
-        let may_be_ovs_bridge = link.alias.is_none() && may_be_internal_port(link);
+        let may_be_ovs_bridge = link.alias.is_none() && is_openvswitch_or_tun_link(link);
         !is_settled_port && (is_managed(link) || may_be_ovs_bridge)
     });
     if candidates.is_empty() {
@@ -95,7 +97,7 @@ fn list_wrong_links(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
             Some(change) => wrong.push((link, change)),
             None if addresses.is_empty()
                 && link.master.is_none()
-                && takes_any_ipv4_sender(&link) =>
+                && is_rp_filter_off_for_link(&link) =>
             {
                 wrong.push((link, LinkLocalChange::Remove(Vec::new())));
             }
@@ -134,7 +136,7 @@ fn list_own_ovs_bridges(ctx: &Context) -> Result<BTreeSet<String>> {
         return Ok(BTreeSet::new());
     }
     let mut bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
-    bridges.retain(|bridge| bridge.owner_mark().is_some_and(is_bridge_owner_mark));
+    bridges.retain(|bridge| bridge.owner_mark().is_some_and(is_mark_of_netpipe_created_bridge));
     Ok(bridges.into_iter().map(|bridge| bridge.name).collect())
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result, command, split_words};
 use netpipe_context::Context;
-use netpipe_host::ownership::{self, AwaitedLink};
+use netpipe_host::ownership::{self, UnavailableForeignLink};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{EngineProgram, IfName, OvsdbRemote, Target};
 use netpipe_sys::netns::Netns;
@@ -86,15 +86,19 @@ pub trait ReconciledObject {
 }
 
 /// Keeps an object from sending to the host itself while it waits for its bridge.
-pub fn suspend_waiting_object(
+pub fn set_ports_down_while_bridge_is_missing(
     ctx: &Context,
     object: &dyn ReconciledObject,
     diff: &ObjectDiff,
 ) -> Result<()> {
-    let Some(DriftRemedy::Wait(AwaitedLink::Missing(bridge))) = &diff.remedy else {
+    let Some(DriftRemedy::Wait(UnavailableForeignLink::Missing(bridge))) = &diff.remedy else {
         return Ok(());
     };
-    ownership::set_loose_ports_down(ctx, bridge, &object.list_ports_in_bridge(ctx, bridge))
+    ownership::set_ports_of_vanished_bridge_down(
+        ctx,
+        bridge,
+        &object.list_ports_in_bridge(ctx, bridge),
+    )
 }
 
 /// Lists the names by which an administrator may refer to an object: its own, and those of its
@@ -181,7 +185,7 @@ pub enum DriftRemedy {
     Start(EngineProgram, Option<String>),
     Prune,
     /// Only the owner of a foreign link can bring it back.
-    Wait(AwaitedLink),
+    Wait(UnavailableForeignLink),
     /// An address has two owners, and only an administrator can decide which one gives it up.
     ChooseAddressOwner,
     /// A port that every host opens is already in use on this host, and only an administrator can
@@ -229,7 +233,7 @@ impl ObjectDiff {
         Self { lines, remedy, ..Self::default() }
     }
 
-    pub(super) fn for_wait(awaited: AwaitedLink) -> Self {
+    pub(super) fn from_awaited_link(awaited: UnavailableForeignLink) -> Self {
         Self::from_lines(vec![awaited.to_string()]).with_remedy(Some(DriftRemedy::Wait(awaited)))
     }
 
@@ -269,7 +273,11 @@ pub struct PruneReport {
 impl PruneReport {
     /// Records `description` if `outcome` is `Ok(true)`, which means that the action was taken, or
     /// else any error.
-    pub(super) fn add_outcome(&mut self, description: String, outcome: Result<bool>) {
+    pub(super) fn record_prune_action_or_error(
+        &mut self,
+        description: String,
+        outcome: Result<bool>,
+    ) {
         match outcome {
             Ok(true) => self.actions.push(description),
             Ok(false) => {}

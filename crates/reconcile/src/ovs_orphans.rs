@@ -86,7 +86,7 @@ fn remove_orphans_in_ovsdb(
             let removed = remove_port_if_unrecorded(&candidate, owner, &mut netlink, db, bridge);
             let bridge_name = escape_and_truncate(&bridge.name);
             let message = format!("port {name} of {bridge_name}: removed, it has no record");
-            report.add_outcome(message, removed);
+            report.record_prune_action_or_error(message, removed);
         }
 
         if let (Some(mark), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
@@ -98,7 +98,7 @@ fn remove_orphans_in_ovsdb(
                 db,
             );
             let message = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
-            report.add_outcome(message, removed);
+            report.record_prune_action_or_error(message, removed);
         }
     }
     Ok(())
@@ -112,7 +112,7 @@ fn warn_of_stale_foreign_port(
     link_exists: bool,
 ) {
     let owner = OvsPortOwner::from_port(port);
-    if owner.foreign_tool_name().is_some() && port.is_system_port() && !link_exists {
+    if owner.foreign_tool_name().is_some() && port.has_only_host_link_interfaces() && !link_exists {
         let name = escape_and_truncate(&port.name);
         let bridge = escape_and_truncate(&bridge.name);
         ctx.warn(format!(

@@ -8,12 +8,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::bridge_defaults::{KernelDefaults, ReconciledBridgeDefaults};
+use crate::bridge_defaults::{BridgeDefaultsDriftPolicy, ReconciledBridgeDefaults};
 use crate::kind::ObjectKind;
 use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, ReconciledObjects,
-    WatchKey, suspend_waiting_object,
+    WatchKey, set_ports_down_while_bridge_is_missing,
 };
 use crate::{attachment, driver_bridges, duplicate_addresses, services};
 use netpipe_attach::check::{self, DriftChecker};
@@ -82,14 +82,17 @@ pub fn check_or_repair_scope(
 
     // An old store may have been put back unnoticed, as while the host was off.
     if should_repair && !matches!(scope, ReconcileScope::Target(_)) {
-        ctx.records.repeat_migration()?;
-        netpipe_host::tunnel::hosts::note_or_warn(ctx);
+        ctx.records.rerun_all_record_migrations()?;
+        netpipe_host::tunnel::hosts::record_peer_hosts_of_tunnels_or_warn(ctx);
     }
-    if should_repair && let Err(error) = propagate_interrupt(ownership::note_links_in_use(ctx))? {
+    if should_repair
+        && let Err(error) = propagate_interrupt(ownership::save_owners_of_links_in_use(ctx))?
+    {
         ctx.warn(format!("cannot note who created the bridges: {error}"));
     }
     if should_repair
-        && let Err(error) = propagate_interrupt(of_network::store_awaited_reports(ctx))?
+        && let Err(error) =
+            propagate_interrupt(of_network::store_bridge_origin_in_waiting_networks(ctx))?
     {
         ctx.warn(format!("cannot record who carries the VLANs: {error}"));
     }
@@ -210,7 +213,7 @@ impl Pass<'_> {
             // These are all of the host's attachments, which saves the checker a store read per target.
             self.checker.records = Some(records.into_iter().cloned().collect());
         }
-        objects.extend(with_kind(ObjectKind::Records, conflicts));
+        objects.extend(tag_objects_with_kind(ObjectKind::Records, conflicts));
         Ok(objects)
     }
 }
@@ -229,7 +232,8 @@ pub fn check_or_repair_object(
     let is_repairable =
         !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable | DriftRemedy::Wait(_)));
     if should_repair
-        && let Err(error) = propagate_interrupt(suspend_waiting_object(ctx, &*object, &diff))?
+        && let Err(error) =
+            propagate_interrupt(set_ports_down_while_bridge_is_missing(ctx, &*object, &diff))?
     {
         ctx.warn(format!("{}: {error}", object.label()));
     }
@@ -271,7 +275,7 @@ fn list_objects_in_scope(
 ) -> Result<Vec<ReconcilePassItem>> {
     // List record problems first, so that the records are corrected before the host is made to
     // match them.
-    let mut objects = with_kind(ObjectKind::Records, list_record_problems(ctx, scope)?);
+    let mut objects = tag_objects_with_kind(ObjectKind::Records, list_record_problems(ctx, scope)?);
     if let ReconcileScope::Target(target) = scope {
         objects.extend(list_objects_of_target(ctx, target)?);
         return Ok(objects);
@@ -285,7 +289,7 @@ fn list_objects_in_scope(
             ObjectKind::Attachment => list_attachments(ctx, scope)?,
             _ => kind.list_objects(ctx)?,
         };
-        objects.extend(with_kind(kind, objects_of_kind));
+        objects.extend(tag_objects_with_kind(kind, objects_of_kind));
     }
     Ok(objects)
 }
@@ -297,7 +301,7 @@ fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Reco
 
     let mut problems = ObjectKind::Records.list_objects(ctx)?;
     // A store that has lost changes concerns every target.
-    if problems.is_empty() || ctx.records.is_store_behind()? {
+    if problems.is_empty() || ctx.records.does_store_lack_this_hosts_writes()? {
         return Ok(problems);
     }
 
@@ -324,7 +328,8 @@ fn list_attachments(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Reconcil
 fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ReconcilePassItem>> {
     let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
     let records = &attachment_list.records;
-    let mut objects = with_kind(ObjectKind::Bridge, list_bridges_used_by(ctx, records)?);
+    let mut objects =
+        tag_objects_with_kind(ObjectKind::Bridge, list_bridges_used_by(ctx, records)?);
 
     let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
     let networks: Vec<_> = records
@@ -335,17 +340,17 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<Reconcil
     // itself.
     if *target == Target::Host || networks.iter().any(|spec| spec.has_outbound_nat()) {
         let nat_objects = ObjectKind::Nat.list_objects(ctx)?;
-        objects.extend(with_kind(ObjectKind::Nat, nat_objects));
+        objects.extend(tag_objects_with_kind(ObjectKind::Nat, nat_objects));
     }
 
     let tenants: Vec<_> =
         networks.iter().filter_map(|spec| Some(spec.tenant.as_ref()?.to_string())).collect();
     let mut routers = ObjectKind::Router.list_objects(ctx)?;
     routers.retain(|object| object.name().is_some_and(|name| tenants.contains(&name)));
-    objects.extend(with_kind(ObjectKind::Router, routers));
+    objects.extend(tag_objects_with_kind(ObjectKind::Router, routers));
 
     let attachments = attachment::attachments_to_reconciled_objects(attachment_list);
-    objects.extend(with_kind(ObjectKind::Attachment, attachments));
+    objects.extend(tag_objects_with_kind(ObjectKind::Attachment, attachments));
     Ok(objects)
 }
 
@@ -365,7 +370,7 @@ fn list_bridges_used_by(ctx: &Context, records: &[AttachmentRecord]) -> Result<R
     Ok(used_bridges)
 }
 
-fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ReconcilePassItem> {
+fn tag_objects_with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ReconcilePassItem> {
     objects.into_iter().map(|object| ReconcilePassItem { kind, object }).collect()
 }
 
@@ -436,8 +441,11 @@ fn check_or_repair_bridge_settings(
     checker: &mut DriftChecker<'_>,
     should_repair: bool,
 ) -> Result<Option<ObjectReconcileOutcome>> {
-    let kernel_defaults =
-        if should_repair { KernelDefaults::ReportAsDrift } else { KernelDefaults::Tolerate };
+    let kernel_defaults = if should_repair {
+        BridgeDefaultsDriftPolicy::ReportAsDrift
+    } else {
+        BridgeDefaultsDriftPolicy::Tolerate
+    };
     let settings = Box::new(ReconciledBridgeDefaults { kernel_defaults });
     let outcome = check_or_repair_object(ctx, checker, ObjectKind::Rules, settings, should_repair)?;
     Ok(outcome.diff.remedy.is_some().then_some(outcome))
@@ -464,13 +472,13 @@ pub fn prune_objects_and_remove_orphans(
             ctx.interrupt.fail_if_interrupted()?;
             report.errors.extend(freed.err());
         }
-        clean_up_kind(ctx, kind, force, &progress, report)?;
+        prune_and_remove_orphans_of_kind(ctx, kind, force, &progress, report)?;
     }
-    report.errors.extend(ownership::forget_unused_links(ctx).err());
+    report.errors.extend(ownership::delete_owner_files_of_unused_missing_links(ctx).err());
     Ok(())
 }
 
-fn clean_up_kind(
+fn prune_and_remove_orphans_of_kind(
     ctx: &Context,
     kind: ObjectKind,
     force: bool,

@@ -55,7 +55,7 @@ impl ReconciledObject for PortSecurityAttachments {
         let restore = |listed: &AttachmentRecord| {
             let _lock = ctx.lock_target(&listed.owner.target)?;
             if let Some(record) = ctx.registry()?.attachment(&listed.owner)?
-                && let Some(step) = port_security::write_nft_table_step(&record, None)
+                && let Some(step) = port_security::plan_writing_port_security_table(&record, None)
                 && describe_outdated_port_rules(ctx, &record)?.is_some()
             {
                 run_step_without_rollback(ctx, &mut ctx.open_host_netlink()?, step)?;
@@ -79,7 +79,7 @@ pub(super) fn remove_unused_tables(ctx: &Context, report: &mut PruneReport) -> R
         if links::find(&mut host, &port)?.is_none() {
             let message = format!("rules for {port}: removed, the port no longer exists");
             let removed = run_step_without_rollback(ctx, &mut host, Step::DelUnusedPortTable(port));
-            report.add_outcome(message, removed.map(|()| true));
+            report.record_prune_action_or_error(message, removed.map(|()| true));
         }
     }
     Ok(())

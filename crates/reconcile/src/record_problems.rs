@@ -37,7 +37,7 @@ use netpipe_spec::IfName;
 
 /// Lists the problems in the records. If the store has lost changes, lists only that problem.
 pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObjects> {
-    if ctx.records.is_store_behind()? {
+    if ctx.records.does_store_lack_this_hosts_writes()? {
         return Ok(box_as_reconciled_objects([Ok(StoreMissingChanges)]));
     }
 
@@ -65,7 +65,7 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
     // The journal is this host's log of its own writes since boot. It also has addresses that no
     // attachment uses, such as reservations.
-    let written_keys = ctx.records.journal_records().into_keys();
+    let written_keys = ctx.records.read_records_from_journal().into_keys();
     let written_address_keys =
         written_keys.filter(|key| keys::parse_network_and_ip(key).is_some()).collect();
     let records = registry.attachments()?.records;
@@ -87,7 +87,7 @@ fn is_taken_over_by_bridge(registry: &Registry<'_>, dispute: &DisputedAddress) -
         return Ok(false);
     }
     // Another network on the same layer 2 segment may record the address, for a link of the host.
-    match registry.find_owner_on_segment(&dispute.network, dispute.ip)? {
+    match registry.find_ip_owner_on_segment(&dispute.network, dispute.ip)? {
         Some((_network, address_record)) => Ok(address_record.host_link.is_some()),
         None => Ok(false),
     }
@@ -235,7 +235,7 @@ impl ReconciledObject for DisputedAddress {
         }
 
         let conflict = describe_address_conflict(self);
-        Ok(match choose_resolution(ctx, self)? {
+        Ok(match choose_address_dispute_resolution(ctx, self)? {
             Resolution::Evict(evictions) => {
                 let lines = evictions.iter().map(|eviction| eviction.describe(self));
                 ObjectDiff::from_lines(lines.collect())
@@ -252,7 +252,7 @@ impl ReconciledObject for DisputedAddress {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let registry = ctx.registry()?;
-        match choose_resolution(ctx, self)? {
+        match choose_address_dispute_resolution(ctx, self)? {
             Resolution::Evict(evictions) => {
                 for eviction in evictions {
                     evict::detach_if_evictable(ctx, eviction.attachment_id)?;
@@ -260,7 +260,7 @@ impl ReconciledObject for DisputedAddress {
                 Ok(())
             }
             Resolution::RegisterOwner(attachment_id) => {
-                register_unlisted_owner(ctx, &registry, attachment_id)?;
+                register_attachment_as_address_owner(ctx, &registry, attachment_id)?;
                 // Registering is all that a repair can do. If the address now has two owners,
                 // report that.
                 fail_if_several_owners(self)
@@ -274,7 +274,7 @@ impl ReconciledObject for DisputedAddress {
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        attachments_among(&self.owners)
+        attachment_ids_among_owners(&self.owners)
             .chain(&self.unlisted_owner)
             .filter(|attachment_id| attachment_id.host == ctx.host)
             .map(|attachment_id| WatchKey::Target(attachment_id.target.clone()))
@@ -312,8 +312,11 @@ impl Eviction<'_> {
 }
 
 /// Returns the first resolution that applies, in the order of the variants. Changes nothing.
-fn choose_resolution<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Resolution<'d>> {
-    let evictions = find_evictions(ctx, dispute)?;
+fn choose_address_dispute_resolution<'d>(
+    ctx: &Context,
+    dispute: &'d DisputedAddress,
+) -> Result<Resolution<'d>> {
+    let evictions = find_attachments_losing_disputed_ip(ctx, dispute)?;
     if !evictions.is_empty() {
         return Ok(Resolution::Evict(evictions));
     }
@@ -338,10 +341,15 @@ fn is_dispute_outdated(ctx: &Context, dispute: &DisputedAddress) -> Result<bool>
 }
 
 /// Returns this host's attachments that lose the disputed address. There are none outside a fabric.
-fn find_evictions<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Vec<Eviction<'d>>> {
+fn find_attachments_losing_disputed_ip<'d>(
+    ctx: &Context,
+    dispute: &'d DisputedAddress,
+) -> Result<Vec<Eviction<'d>>> {
     let mut evictions = Vec::new();
-    for attachment_id in attachments_among(rivals_of(dispute)).chain(&dispute.unlisted_owner) {
-        if let Some(reason) = evict::explain_lost_address_or_network(ctx, attachment_id)? {
+    for attachment_id in attachment_ids_among_owners(address_owners_after_first(dispute))
+        .chain(&dispute.unlisted_owner)
+    {
+        if let Some(reason) = evict::find_eviction_reason_by_attachment_id(ctx, attachment_id)? {
             evictions.push(Eviction { attachment_id, reason });
         }
     }
@@ -349,7 +357,7 @@ fn find_evictions<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Vec
 }
 
 /// Adds the attachment to the owners of its addresses, if it still has a record.
-fn register_unlisted_owner(
+fn register_attachment_as_address_owner(
     ctx: &Context,
     registry: &Registry<'_>,
     attachment_id: &AttachmentId,
@@ -364,8 +372,9 @@ fn register_unlisted_owner(
 /// Returns whether a rival is a local engine's reservation, and the address is not in use. An
 /// engine finds its reservation only if that is the first owner, so it never frees a rival.
 fn has_unused_rival_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
-    let has_reservation =
-        rivals_of(dispute).iter().any(|rival| is_local_engine_reservation(ctx, rival));
+    let has_reservation = address_owners_after_first(dispute)
+        .iter()
+        .any(|rival| is_local_engine_reservation(ctx, rival));
     Ok(has_reservation && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?)
 }
 
@@ -385,7 +394,7 @@ fn is_local_engine_reservation(ctx: &Context, address_record: &AddressRecord) ->
     !belongs_to_attachment && address_record.owner_host() == Some(&ctx.host)
 }
 
-fn rivals_of(dispute: &DisputedAddress) -> &[AddressRecord] {
+fn address_owners_after_first(dispute: &DisputedAddress) -> &[AddressRecord] {
     match dispute.owners.as_slice() {
         [_first_owner, rivals @ ..] => rivals,
         [] => &[],
@@ -393,7 +402,7 @@ fn rivals_of(dispute: &DisputedAddress) -> &[AddressRecord] {
 }
 
 /// Returns the IDs of those `owners` that are attachments, not reservations or links of a host.
-fn attachments_among(owners: &[AddressRecord]) -> impl Iterator<Item = &AttachmentId> {
+fn attachment_ids_among_owners(owners: &[AddressRecord]) -> impl Iterator<Item = &AttachmentId> {
     owners.iter().filter_map(|address_record| address_record.owner.as_ref())
 }
 
@@ -401,7 +410,7 @@ fn attachments_among(owners: &[AddressRecord]) -> impl Iterator<Item = &Attachme
 fn recorded_and_unlisted_owners(dispute: &DisputedAddress) -> Vec<AddressRecord> {
     let mut owners = dispute.owners.clone();
     if let Some(attachment_id) = &dispute.unlisted_owner {
-        owners.push(AddressRecord::new_owned_by(attachment_id));
+        owners.push(AddressRecord::new_address_record_for_owner(attachment_id));
     }
     owners
 }

@@ -37,7 +37,7 @@ pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<Reconcil
     // If no network needs NAT but changes to NAT are planned, there are leftovers to remove.
     let has_nat = is_needed
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
-    let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
+    let is_member = !host_member::compare::list_attachments_of_host_itself(ctx)?.is_empty()
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Member)?
             .is_empty();
 
@@ -88,8 +88,9 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let plan = netpipe_tenants::plan_convergence_to_depth(checker.ctx, self, checker.depth)?;
-        let wait = plan.find_sole_wait(checker.ctx)?.map(DriftRemedy::Wait);
+        let plan =
+            netpipe_tenants::plan_full_or_skeleton_convergence(checker.ctx, self, checker.depth)?;
+        let wait = plan.find_awaited_bridge_if_only_work(checker.ctx)?.map(DriftRemedy::Wait);
         Ok(ObjectDiff::from_lines(plan.into_descriptions()).with_remedy(wait))
     }
 
@@ -109,7 +110,9 @@ impl ReconciledObject for ConvergeComponentId {
         netpipe_tenants::converge(ctx, ConvergeScope::Component(self))?;
         // A router with access lists differs whenever the host's addresses have changed.
         match self {
-            Self::Router(tenant) => container_guard::sync_guards_with_host_subnets(ctx, tenant),
+            Self::Router(tenant) => {
+                container_guard::sync_filters_that_use_host_subnets(ctx, tenant)
+            }
             _ => Ok(()),
         }
     }
@@ -121,7 +124,7 @@ impl ReconciledObject for ConvergeComponentId {
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
         // Take and release the lock, to let any running change of a bridge or tunnel finish first.
         // The links of a router or of NAT take their MTU from their bridges.
-        drop(ctx.lock_link_changes()?);
+        drop(ctx.lock_bridge_and_tunnel_changes()?);
         netpipe_tenants::wait_for_running_commands(ctx, self)
     }
 
@@ -254,7 +257,7 @@ pub(super) fn remove_unused_routers(
 
     let mut tenants_with_network = BTreeSet::new();
     let mut all_records_readable = true;
-    for (_, record) in ctx.registry()?.network_record_results()? {
+    for (_, record) in ctx.registry()?.list_networks_with_decode_errors()? {
         let Ok(record) = record else {
             all_records_readable = false;
             continue;
@@ -276,7 +279,8 @@ pub(super) fn remove_unused_routers(
         };
         let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedRouter { tenant, force });
         let result = result.map_err(|error| error.with_prefix(&format!("router of {tenant}")));
-        report.add_outcome(format!("router of {tenant}: removed, {reason}"), result);
+        report
+            .record_prune_action_or_error(format!("router of {tenant}: removed, {reason}"), result);
     }
     Ok(())
 }
@@ -285,13 +289,16 @@ pub(super) fn remove_unused_routers(
 /// the host itself is not attached to any tenant's network.
 pub(super) fn remove_unused_nat(ctx: &Context, report: &mut PruneReport) {
     let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
-    report.add_outcome("NAT: removed, no network needs it".into(), result);
+    report.record_prune_action_or_error("NAT: removed, no network needs it".into(), result);
 
-    if host_member::compare::list_host_attachments(ctx)
+    if host_member::compare::list_attachments_of_host_itself(ctx)
         .is_ok_and(|attachments| attachments.is_empty())
     {
         let result =
             netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Member));
-        report.add_outcome("table netpipe-host: removed, the host is no member".into(), result);
+        report.record_prune_action_or_error(
+            "table netpipe-host: removed, the host is no member".into(),
+            result,
+        );
     }
 }

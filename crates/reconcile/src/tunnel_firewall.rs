@@ -15,7 +15,7 @@ impl TunnelFirewallObject {
     /// change of the firewall.
     pub fn new_if_outdated(ctx: &Context) -> Result<Option<Self>> {
         let has_tunnels = !ctx.registry()?.tunnels()?.is_empty();
-        Ok((has_tunnels && tunnel::is_table_outdated(ctx)?).then_some(Self))
+        Ok((has_tunnels && tunnel::is_tunnel_nftables_table_outdated(ctx)?).then_some(Self))
     }
 }
 
@@ -30,7 +30,7 @@ impl ReconciledObject for TunnelFirewallObject {
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let line = "the nftables table that confines them to their peers is missing or outdated";
-        let is_outdated = tunnel::is_table_outdated(checker.ctx)?;
+        let is_outdated = tunnel::is_tunnel_nftables_table_outdated(checker.ctx)?;
         Ok(ObjectDiff::from_lines(Vec::from_iter(is_outdated.then(|| line.into()))))
     }
 
@@ -40,7 +40,7 @@ impl ReconciledObject for TunnelFirewallObject {
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
         ctx.wait_for_deferred_updates()?;
-        drop(ctx.lock_link_changes()?);
+        drop(ctx.lock_bridge_and_tunnel_changes()?);
         for record in ctx.registry()?.tunnels()? {
             drop(ctx.lock_tunnel(&record.name)?);
         }

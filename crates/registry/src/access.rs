@@ -46,7 +46,7 @@ impl AttachmentRecord {
     }
 
     fn outbound_list_in_vlan(&self) -> Option<&OutboundList> {
-        let is_in_vlan = self.tenant.is_some() && self.kind.has_host_end();
+        let is_in_vlan = self.tenant.is_some() && self.kind.is_kind_with_veth_end_on_host();
         self.outbound.as_ref().filter(|_| is_in_vlan)
     }
 
@@ -57,7 +57,7 @@ impl AttachmentRecord {
     }
 
     /// Returns `lists` without those from an image that cannot hold on this link.
-    pub fn applicable_lists(
+    pub fn filter_enforceable_access_lists(
         &self,
         lists: AccessLists,
         network: Option<&NetworkSpec>,
@@ -65,9 +65,9 @@ impl AttachmentRecord {
         match network {
             // Open vSwitch has port security only on one of its datapaths.
             Some(spec) if !lists.is_empty() && self.kind != LinkKind::Ovs => {
-                lists.applicable_to_link(&self.to_link_config(), spec)
+                lists.without_unenforceable_image_lists(&self.to_link_config(), spec)
             }
-            _ => lists.without_image_lists(),
+            _ => lists.without_lists_from_image_labels(),
         }
     }
 
@@ -75,7 +75,10 @@ impl AttachmentRecord {
     /// default. A list that may come from the image only narrows the default. `None` allows
     /// everything.
     pub fn effective_inbound_list(&self, network: &NetworkSpec) -> Option<InboundList> {
-        InboundList::effective_list(self.inbound.as_ref(), network.inbound.as_ref())
+        InboundList::override_or_intersect_access_lists(
+            self.inbound.as_ref(),
+            network.inbound.as_ref(),
+        )
     }
 
     /// Returns the outbound list in effect. `None` allows everything.
@@ -127,7 +130,7 @@ impl AttachmentRecord {
 
     /// Returns the names by which an inbound list's entries match this attachment. The name `host`
     /// is reserved for attachments of the host itself, so no container can claim it.
-    pub fn access_list_names(&self) -> BTreeSet<String> {
+    pub fn names_matched_by_access_lists(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
         names.extend(self.services().map(|service| service.name.to_string()));
         let job_names = self.compose.iter().flat_map(|identity| &identity.job_of);
@@ -156,7 +159,7 @@ impl AttachmentRecord {
 
     /// Returns the target in which to look for the attachment's namespace. This is the recorded
     /// target, except that the container is looked up by name until Docker has reported its start.
-    pub fn current_target(&self) -> Target {
+    pub fn target_for_netns_lookup(&self) -> Target {
         match self.container_name() {
             Some(name) if self.awaits_engine_move() => Target::Container(name.into()),
             _ => self.owner.target.clone(),

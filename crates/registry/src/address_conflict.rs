@@ -47,11 +47,11 @@ impl AddressRecord {
     pub fn owner_host(&self) -> Option<&str> {
         let attachment_host = self.owner.as_ref().map(|owner| owner.host.as_str());
         let link_host = self.host_link.as_ref().map(|link| link.host.as_str());
-        attachment_host.or(link_host).or_else(|| self.host_in_note())
+        attachment_host.or(link_host).or_else(|| self.host_named_in_reservation_note())
     }
 
     /// Returns the host whose container engine reserved the address, as named in the record's note.
-    fn host_in_note(&self) -> Option<&str> {
+    fn host_named_in_reservation_note(&self) -> Option<&str> {
         let note = self.note.as_deref()?;
         // In netpipe's own notes, the host comes first, up to the first `/`.
         let owner_path = match ReservationNote::from(note) {
@@ -89,7 +89,8 @@ impl AddressRecord {
         if self.owner_host() != Some(host) {
             return Some(self);
         }
-        let keeps_reservation = self.reserved && self.host_in_note() != Some(host);
+        let keeps_reservation =
+            self.reserved && self.host_named_in_reservation_note() != Some(host);
         keeps_reservation.then(|| Self::new_reservation(self.note))
     }
 
@@ -224,7 +225,7 @@ impl Registry<'_> {
         };
         let attachment_id = &record.owner;
 
-        for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
+        for ip in record.addresses_of_both_link_ends().map(ipnetwork::IpNetwork::ip) {
             self.update_address_owners(&keys::address_key(network, ip), |owners| {
                 let is_listed =
                     owners.iter().any(|entry| entry.owner.as_ref() == Some(attachment_id));
@@ -236,9 +237,10 @@ impl Registry<'_> {
                     |entry: &AddressRecord| record.reserved.contains(&ip) && entry.owner.is_none();
                 match owners.iter_mut().find(|entry| is_borrowable(entry)) {
                     Some(reservation) => {
-                        *reservation = reservation.clone().with_borrower(attachment_id);
+                        *reservation =
+                            reservation.clone().with_attachment_using_reservation(attachment_id);
                     }
-                    None => owners.push(AddressRecord::new_owned_by(attachment_id)),
+                    None => owners.push(AddressRecord::new_address_record_for_owner(attachment_id)),
                 }
             })?;
         }
@@ -253,7 +255,7 @@ impl Registry<'_> {
         ops.push(Op::put(key.clone(), encode(record)?));
         ops.push(crate::build_link_user_put_op(record));
 
-        let txn = Txn::when([Compare::key_missing(key)]).then(ops);
+        let txn = Txn::when([Compare::key_missing_txn_guard(key)]).then(ops);
         if self.kv.txn(&txn)?.succeeded {
             self.add_as_address_owner(record)
         } else {
@@ -320,7 +322,8 @@ impl Registry<'_> {
                 continue;
             };
             if !spaces_by_network.contains_key(network) {
-                spaces_by_network.insert(network, self.network_address_spaces(network)?);
+                spaces_by_network
+                    .insert(network, self.address_spaces_on_segment_of_network(network)?);
             }
             let spaces = &spaces_by_network[network];
 

@@ -52,7 +52,8 @@ impl From<AddressConflict> for Error {
         // The record may be an extra entry that only blocks the address in another address space.
         // Name the network in which the address is really allocated.
         let network = existing.actual_network.as_ref().unwrap_or(&network);
-        let Explanation { ownership, hint } = explain_ownership(&existing, network, ip, &host);
+        let Explanation { ownership, hint } =
+            explain_address_owner_with_hint(&existing, network, ip, &host);
 
         let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
         let error = error.with_hint(hint);
@@ -72,7 +73,7 @@ struct Explanation {
     hint: String,
 }
 
-fn explain_ownership(
+fn explain_address_owner_with_hint(
     existing: &AddressRecord,
     network: &NetworkName,
     ip: IpAddr,
@@ -82,7 +83,7 @@ fn explain_ownership(
     if let Some(link) = &existing.host_link {
         return Explanation {
             ownership: belongs_to,
-            hint: free_address_hint(&link.delete_command_hint(), &link.host, host),
+            hint: format_hint_to_free_address(&link.delete_command_hint(), &link.host, host),
         };
     }
 
@@ -94,7 +95,7 @@ fn explain_ownership(
         (_, ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => {
             Explanation {
                 ownership: format!("belongs to the Docker container `{name}` on that network"),
-                hint: free_address_hint(
+                hint: format_hint_to_free_address(
                     "remove the container, then run `netpipe gc`",
                     owner_host,
                     host,
@@ -105,7 +106,7 @@ fn explain_ownership(
             let command = command!("netpipe detach", owner.target, owner.ifname).to_string();
             Explanation {
                 ownership: belongs_to,
-                hint: free_address_hint(&command, &owner.host, host),
+                hint: format_hint_to_free_address(&command, &owner.host, host),
             }
         }
         (None, ReservationNote::Compose(service)) => Explanation {
@@ -133,7 +134,7 @@ fn explain_ownership(
     }
 }
 
-fn free_address_hint(command: &str, owner_host: &str, this_host: &str) -> String {
+fn format_hint_to_free_address(command: &str, owner_host: &str, this_host: &str) -> String {
     if owner_host == this_host {
         format!("specify another address, or free it: {command}")
     } else {

@@ -40,7 +40,7 @@ impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let mut applied = BTreeMap::new();
         for pair in kv.get_prefix(&keys::all_hosts_marks_and_queries_prefix())? {
-            let Some(host) = keys::parse_applied_key_host(&pair.key) else {
+            let Some(host) = keys::parse_host_from_applied_revisions_key(&pair.key) else {
                 continue;
             };
             let Ok(report) = decode::<AppliedRevisions>(&pair.key, &pair.value) else {

@@ -388,10 +388,13 @@ impl AttachmentRecord {
             aliases: request.aliases.clone(),
             // If the target is the host itself and has no inbound list, all inbound traffic is
             // denied.
-            inbound: request.access_lists().with_host_default_deny(&request.target).inbound,
+            inbound: request
+                .access_lists()
+                .with_inbound_default_deny_if_host(&request.target)
+                .inbound,
             outbound: request.outbound.clone(),
-            backend: BackendRecord::from_service_names(&request.services).map(Box::new),
-            reserved: request.requested_reserved_ips(),
+            backend: BackendRecord::new_backend_of_services(&request.services).map(Box::new),
+            reserved: request.ips_allowed_even_if_reserved(),
             auto: request.wants_auto_address(),
             same_subnet: request.same_subnet,
             gateways: request.all_gateways(),
@@ -638,7 +641,8 @@ impl AttachmentRecord {
 
     /// Returns whether the attachment is registered in `network` and has `ip` at either end.
     pub fn has_address(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
-        self.network.as_ref() == network && self.all_addresses().any(|address| address.ip() == ip)
+        self.network.as_ref() == network
+            && self.addresses_of_both_link_ends().any(|address| address.ip() == ip)
     }
 
     /// Returns the value that this attachment needs for the namespace-wide sysctl `key`, or `None`

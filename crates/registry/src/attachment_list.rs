@@ -85,7 +85,7 @@ impl Registry<'_> {
 }
 
 #[derive(Debug, Default)]
-pub struct AllHostsAttachmentsTunnelsPorts {
+pub struct AllHostsLinkRecords {
     pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<NicPortRecord>,
@@ -94,13 +94,13 @@ pub struct AllHostsAttachmentsTunnelsPorts {
 }
 
 impl Registry<'_> {
-    pub fn read_all_hosts_records(&self) -> Result<AllHostsAttachmentsTunnelsPorts> {
+    pub fn read_all_hosts_records(&self) -> Result<AllHostsLinkRecords> {
         let attachments = self.kv.get_prefix(&keys::all_attachments_prefix())?;
         let tunnels = self.list_records(&keys::every_host_tunnels_prefix())?;
         let ports = self.list_records(&keys::all_nic_ports_prefix())?;
 
         let mut unreadable = Vec::new();
-        Ok(AllHostsAttachmentsTunnelsPorts {
+        Ok(AllHostsLinkRecords {
             attachments: AttachmentList::from_key_values(&attachments),
             tunnels: keep_readable_and_collect_errors(tunnels, &mut unreadable),
             ports: keep_readable_and_collect_errors(ports, &mut unreadable),

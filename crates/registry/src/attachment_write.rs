@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::record::{AddressRecord, AttachmentRecord, encode};
-use crate::segment::remaining_txn_compares;
+use crate::segment::count_free_compare_slots_in_txn;
 use crate::{Registry, ReservationOutcome, concurrent_change_error, keys, veth_index};
 use netpipe_base::{Error, Result};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -27,12 +27,12 @@ impl Registry<'_> {
     ) -> Result<ReservationOutcome<()>> {
         let mut reserve_txn = ReservationTxn::default();
         reserve_txn.add_record_writes(record, previous)?;
-        self.add_address_claims(record, new_ips, &mut reserve_txn)?;
+        self.add_address_claims_to_txn(record, new_ips, &mut reserve_txn)?;
         // The store limits the number of writes in a transaction.
         if reserve_txn.txn.success.len() > MAX_TXN_OPS {
             return Err(too_many_addresses_error(new_ips.len()));
         }
-        self.add_segment_uniqueness(record, new_ips, &mut reserve_txn)?;
+        self.add_segment_ip_uniqueness_to_txn(record, new_ips, &mut reserve_txn)?;
 
         let sync_mode = disk_sync_mode_for_attachments(&[record]);
         if self.commit_if_unchanged(&reserve_txn.guards, reserve_txn.txn, sync_mode)? {
@@ -46,17 +46,18 @@ impl Registry<'_> {
 
     /// Requires `new_ips` to be free in the other address spaces of the layer 2 segment. Also records
     /// the addresses there, if those writes fit into the transaction.
-    fn add_segment_uniqueness(
+    fn add_segment_ip_uniqueness_to_txn(
         &self,
         record: &AttachmentRecord,
         new_ips: &[IpAddr],
         reserve_txn: &mut ReservationTxn,
     ) -> Result<()> {
-        let spare_compares = remaining_txn_compares(reserve_txn);
-        // `build_uniqueness_guards` returns `None` if two records want the same address, which
+        let spare_compares = count_free_compare_slots_in_txn(reserve_txn);
+        // `build_ip_uniqueness_txn_guards` returns `None` if two records want the same address, which
         // cannot happen with the single record here.
-        let uniqueness =
-            self.build_uniqueness_guards(&[(record, new_ips)], spare_compares)?.unwrap_or_default();
+        let uniqueness = self
+            .build_ip_uniqueness_txn_guards(&[(record, new_ips)], spare_compares)?
+            .unwrap_or_default();
 
         reserve_txn.txn.compares.extend(uniqueness.compares);
         let writes_fit = reserve_txn.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS;
@@ -68,7 +69,7 @@ impl Registry<'_> {
 
     /// Claims each of `new_ips` for `record`. An address must be free, or have a reservation that the
     /// attachment may borrow.
-    fn add_address_claims(
+    fn add_address_claims_to_txn(
         &self,
         record: &AttachmentRecord,
         new_ips: &[IpAddr],
@@ -79,20 +80,22 @@ impl Registry<'_> {
             return Ok(());
         };
 
-        let owned_value = encode(&AddressRecord::new_owned_by(&record.owner))?;
+        let owned_value = encode(&AddressRecord::new_address_record_for_owner(&record.owner))?;
         for ip in new_ips {
             let key = keys::address_key(network, *ip);
             // A reserved address is borrowed, provided that its record stays unchanged. A rollback
             // may have reserved one for this attachment. Any other must have no record yet.
             let (condition, value) = match self.find_usable_reservation(record, *ip, &key)? {
                 Some(reservation) => (
-                    reservation.unchanged_guard(),
-                    encode(&reservation.record.with_borrower(&record.owner))?,
+                    reservation.revision_unchanged_txn_guard(),
+                    encode(&reservation.record.with_attachment_using_reservation(&record.owner))?,
                 ),
-                None if record.replaces.is_some() && self.owns_address(record, *ip)? => {
+                None if record.replaces.is_some()
+                    && self.is_attachment_sole_owner_of_ip(record, *ip)? =>
+                {
                     (Compare::value_equals(key.clone(), owned_value.clone()), owned_value.clone())
                 }
-                None => (Compare::key_missing(key.clone()), owned_value.clone()),
+                None => (Compare::key_missing_txn_guard(key.clone()), owned_value.clone()),
             };
             reserve_txn.txn.compares.push(condition);
             reserve_txn.txn.success.push(Op::put(key, value));
@@ -116,7 +119,9 @@ impl Registry<'_> {
         // Look for a conflict in the segment's other address spaces first. The loop below checks
         // this network's own addresses, and could wrongly report a reservation that the attachment
         // is allowed to use.
-        if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
+        if let Some(conflict) =
+            self.find_ip_conflict_in_other_address_space(&[(record, new_ips)])?
+        {
             return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
         }
         for ip in new_ips {
@@ -145,13 +150,15 @@ impl Registry<'_> {
         for (record, new_ips) in &records_with_ips {
             let previous = None;
             reserve_txn.add_record_writes(record, previous)?;
-            self.add_address_claims(record, new_ips, &mut reserve_txn)?;
+            self.add_address_claims_to_txn(record, new_ips, &mut reserve_txn)?;
         }
 
         // Require the addresses to be free in the segment's other address spaces too. `None` means
         // that two of the records want the same address.
-        let Some(uniqueness) =
-            self.build_uniqueness_guards(&records_with_ips, remaining_txn_compares(&reserve_txn))?
+        let Some(uniqueness) = self.build_ip_uniqueness_txn_guards(
+            &records_with_ips,
+            count_free_compare_slots_in_txn(&reserve_txn),
+        )?
         else {
             return Ok(false);
         };
@@ -182,7 +189,7 @@ impl Registry<'_> {
         for record in records {
             let active = record.to_active();
             let key = keys::attachment_key(&record.owner);
-            guards.push(RecordGuard::new(key.clone(), *record)?);
+            guards.push(RecordUnchangedCondition::new(key.clone(), *record)?);
             ops.push(Op::put(key, encode(&active)?));
             active_records.push(active);
         }
@@ -217,7 +224,7 @@ impl Registry<'_> {
         let (guard, mut txn) = build_attachment_update_txn(record, &active)?;
         // If this attachment replaces an earlier one, the same transaction frees the old addresses
         // that are no longer needed.
-        let superseded = self.build_free_replaced_txn(record)?;
+        let superseded = self.build_txn_freeing_replaced_attachment_ips(record)?;
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);
 
@@ -231,7 +238,7 @@ impl Registry<'_> {
 #[derive(Default)]
 pub(super) struct ReservationTxn {
     /// The conditions that existing attachment records are unchanged.
-    pub(super) guards: Vec<RecordGuard>,
+    pub(super) guards: Vec<RecordUnchangedCondition>,
     /// The other conditions (`compares`), and the writes (`success`).
     pub(super) txn: Txn,
 }
@@ -246,8 +253,10 @@ impl ReservationTxn {
     ) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
         match previous {
-            None => self.txn.compares.push(Compare::key_missing(key.clone())),
-            Some(previous) => self.guards.push(RecordGuard::new(key.clone(), previous)?),
+            None => self.txn.compares.push(Compare::key_missing_txn_guard(key.clone())),
+            Some(previous) => {
+                self.guards.push(RecordUnchangedCondition::new(key.clone(), previous)?);
+            }
         }
 
         let writes = &mut self.txn.success;
@@ -271,7 +280,7 @@ pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
     // attachments by link.
     const FIXED_OPS: usize = 2;
     let veth_index_ops = usize::from(record.peer.is_some());
-    FIXED_OPS + record.all_addresses().count() + veth_index_ops
+    FIXED_OPS + record.addresses_of_both_link_ends().count() + veth_index_ops
 }
 
 /// Returns whether writing these records must wait for a disk sync.
@@ -303,9 +312,9 @@ pub(super) fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
 fn build_attachment_update_txn(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-) -> Result<(RecordGuard, Txn)> {
+) -> Result<(RecordUnchangedCondition, Txn)> {
     let key = keys::attachment_key(&after.owner);
-    let guard = RecordGuard::new(key.clone(), before)?;
+    let guard = RecordUnchangedCondition::new(key.clone(), before)?;
     let mut ops = vec![Op::put(key, encode(after)?)];
 
     if before.parent_link() != after.parent_link() {

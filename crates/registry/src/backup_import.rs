@@ -47,11 +47,11 @@ pub fn import_missing_records(kv: &dyn Kv, pairs: &[(&[u8], &[u8])], hosts: &[&s
         let mut puts = Vec::new();
         for (key, value) in pairs {
             if !stored_keys.contains(*key) {
-                puts.extend(plan_put(key, value, &hosts)?);
+                puts.extend(plan_backup_record_write(key, value, &hosts)?);
             }
         }
 
-        if commit_puts(kv, &puts)? {
+        if commit_backup_writes_in_batches(kv, &puts)? {
             return Ok(());
         }
     }
@@ -85,7 +85,7 @@ fn read_stored_keys(kv: &dyn Kv) -> Result<BTreeSet<Vec<u8>>> {
 }
 
 /// Plans the put of one record. Returns `None` if it belongs only to hosts that have republished.
-fn plan_put<'a>(
+fn plan_backup_record_write<'a>(
     key: &'a [u8],
     value: &[u8],
     hosts: &'a [BackedUpHost<'a>],
@@ -137,7 +137,7 @@ fn plan_address_put<'a>(
 }
 
 /// Performs `puts` in batches. Returns `false` at the first batch that the store has outdated.
-fn commit_puts(kv: &dyn Kv, puts: &[PlannedPut<'_>]) -> Result<bool> {
+fn commit_backup_writes_in_batches(kv: &dyn Kv, puts: &[PlannedPut<'_>]) -> Result<bool> {
     let value_len = |put: &PlannedPut<'_>| put.value.len();
     for batch in netpipe_store::split_into_txn_batches(puts, MAX_PUTS_PER_TXN, value_len) {
         let mut missing_keys = BTreeSet::new();
@@ -149,7 +149,7 @@ fn commit_puts(kv: &dyn Kv, puts: &[PlannedPut<'_>]) -> Result<bool> {
             missing_keys.extend(put.hosts.iter().map(|host| host.last_write_key.as_slice()));
         }
 
-        let still_missing = missing_keys.into_iter().map(Compare::key_missing);
+        let still_missing = missing_keys.into_iter().map(Compare::key_missing_txn_guard);
         let ops = batch.iter().map(|put| Op::put(put.key, put.value.clone()));
         if !kv.txn(&Txn::when(still_missing).then(ops))?.succeeded {
             return Ok(false);
@@ -212,9 +212,9 @@ mod tests {
 
     #[test]
     fn an_address_returns_without_its_owners_on_such_a_host() {
-        let owned_on = |host| AddressRecord::new_owned_by(&web_on(host));
+        let owned_on = |host| AddressRecord::new_address_record_for_owner(&web_on(host));
         let reservation = AddressRecord::new_reservation(Some("printer".into()));
-        let borrowed = reservation.clone().with_borrower(&web_on("h1"));
+        let borrowed = reservation.clone().with_attachment_using_reservation(&web_on("h1"));
 
         for (owners, expected) in [
             (vec![owned_on("h1")], None),
@@ -239,10 +239,10 @@ mod tests {
         for written_key in [keys::host_last_write_key("h1"), key.clone()] {
             let (kv, _directory) = open_store();
             let hosts = [BackedUpHost::new("h1", &BTreeSet::new())];
-            let put = plan_put(&key, b"old", &hosts).unwrap().unwrap();
+            let put = plan_backup_record_write(&key, b"old", &hosts).unwrap().unwrap();
             kv.put(&written_key, b"new").unwrap();
 
-            assert!(!commit_puts(&kv, &[put]).unwrap());
+            assert!(!commit_backup_writes_in_batches(&kv, &[put]).unwrap());
             assert_ne!(read_value(&kv, &key), Some(b"old".to_vec()));
         }
     }

@@ -109,7 +109,7 @@ impl BridgeRecord {
     }
 
     /// Returns whether the record describes the bridge itself, and not only the VLANs of its ports.
-    pub fn records_bridge_itself(&self) -> bool {
+    pub fn has_bridge_config_or_topology(&self) -> bool {
         self.topology.is_some() || self.config.is_some()
     }
 
@@ -132,7 +132,7 @@ impl BridgeRecord {
 }
 
 impl RecordedBridgeConfig {
-    pub fn forget_former_ports(&mut self) {
+    pub fn drop_down_flags_of_removed_ports(&mut self) {
         self.ports_found_down.retain(|port| self.ports.contains(port));
     }
 
@@ -175,6 +175,6 @@ impl KeyedRecord for BridgeRecord {
     fn host_addresses(&self) -> Vec<HostAddress> {
         let addresses = self.config.iter().flat_map(|config| &config.addresses);
         HostLinkId::new(&self.host, HostLinkKind::Bridge, &self.name)
-            .to_host_addresses(addresses.copied())
+            .pair_ips_with_owning_link(addresses.copied())
     }
 }

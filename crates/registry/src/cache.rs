@@ -90,7 +90,7 @@ impl RecordCache {
         };
 
         let subscriber: Subscriber = Box::new(subscriber);
-        self.cache.add_late_subscriber(subscriber, replay_state, join_others);
+        self.cache.add_listener_after_replaying_state(subscriber, replay_state, join_others);
     }
 
     /// Records whether a request has found the store unreachable, which can reveal an outage long
@@ -108,13 +108,13 @@ impl RecordCache {
     }
 
     /// Returns whether this host has a claim to a DNS name, or the cache cannot tell yet.
-    pub fn may_have_name_claims(&self) -> bool {
-        let prefix = keys::all_name_claims_prefix();
+    pub fn may_have_dns_name_claims(&self) -> bool {
+        let prefix = keys::all_dns_name_claims_key_prefix();
         let has_claim = |contents: &CacheContents| {
             let mut pairs = contents.iter_prefix(&prefix);
-            pairs.any(|(key, _)| keys::parse_name_claim_network(key).is_some())
+            pairs.any(|(key, _)| keys::parse_network_from_dns_claim_key(key).is_some())
         };
-        !self.cache.has_initial_list() || self.read_contents(has_claim)
+        !self.cache.has_finished_initial_load() || self.with_read_locked_contents(has_claim)
     }
 
     /// Calls `read` with the address index. Returns `None` if the index was built for another host,
@@ -124,7 +124,7 @@ impl RecordCache {
         host: &str,
         read: impl FnOnce(&UsedIpsByNetwork) -> T,
     ) -> Option<T> {
-        let is_listed = self.cache.has_initial_list();
+        let is_listed = self.cache.has_finished_initial_load();
         let index = lock_ignoring_poison(&self.addresses);
         // The index holds the reservations of only one host. `note_prefix` shows which host that
         // is.
@@ -204,7 +204,7 @@ impl UsedIpsByNetwork {
             RecordCacheEvent::Listed => {
                 self.spaces.clear();
                 for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
-                    self.add_existing_address(key, &value);
+                    self.index_stored_address_record(key, &value);
                 }
             }
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
@@ -212,7 +212,7 @@ impl UsedIpsByNetwork {
     }
 
     /// Indexes a stored address record, as if it had just been created.
-    fn add_existing_address(&mut self, key: &[u8], value: &[u8]) {
+    fn index_stored_address_record(&mut self, key: &[u8], value: &[u8]) {
         let before = None;
         self.apply_change(&RecordChange::new(UNUSED_HOST_NAME, key, before, Some(value)));
     }
@@ -285,7 +285,7 @@ impl Registry<'_> {
     pub fn build_address_index(&self) -> Result<UsedIpsByNetwork> {
         let mut index = UsedIpsByNetwork::new(self.host);
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
-            index.add_existing_address(&pair.key, &pair.value);
+            index.index_stored_address_record(&pair.key, &pair.value);
         }
         Ok(index)
     }
@@ -306,7 +306,7 @@ mod tests {
         let lab: NetworkName = "lab".parse().unwrap();
         let [own_ip, other_ip] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse().unwrap());
         let note = "netpipe:h/docker/web/1/2";
-        assert!(registry.add_reservation(&lab, own_ip, Some(note)).unwrap());
+        assert!(registry.reserve_address_if_free(&lab, own_ip, Some(note)).unwrap());
 
         let state_dir = dir.path().to_owned();
         let marker_key = Vec::new();
@@ -328,8 +328,8 @@ mod tests {
         assert_eq!(state(), (vec![own_ip], vec![note.to_owned()], [1, 0]));
 
         let other_note = Some("netpipe:h2/docker/db/1/2");
-        assert!(registry.add_reservation(&lab, other_ip, other_note).unwrap());
-        assert!(registry.free_reservation_with_note(&lab, own_ip, note).unwrap());
+        assert!(registry.reserve_address_if_free(&lab, other_ip, other_note).unwrap());
+        assert!(registry.free_unused_reservation_if_note_matches(&lab, own_ip, note).unwrap());
         assert_eq!(state(), (vec![other_ip], Vec::new(), [1, 0]));
         assert!(cache.with_address_index("h2", |_| ()).is_none());
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::keyed_record::KeyedRecord;
 use crate::record::{AddressRecord, RECORD_VERSION, RecordState, encode};
 use crate::reservation::VersionedAddressRecord;
@@ -122,7 +122,7 @@ impl ComposeServiceRecord {
     }
 
     /// Returns whether the service's options, or those of its unfinished edit, include `option=value`.
-    pub fn has_option(&self, option: &str) -> bool {
+    pub fn has_recorded_or_pending_option(&self, option: &str) -> bool {
         let mut options = self.raw_options.iter().chain(self.edit.iter().flatten());
         options.any(|recorded| recorded == option)
     }
@@ -216,7 +216,7 @@ impl Registry<'_> {
     }
 
     /// Returns the addresses that the service has reserved in `network`, each with its label.
-    pub fn compose_reservations(
+    pub fn list_compose_reserved_addresses(
         &self,
         service: &ComposeServiceRecord,
         network: &NetworkName,
@@ -259,18 +259,18 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// Fails if the stored record no longer matches `before`, or if the store fails.
-    pub fn commit_compose_record(
+    pub fn commit_compose_record_with_addresses(
         &self,
         before: &ComposeServiceRecord,
         after: &ComposeServiceRecord,
         to_reserve: &[(NetworkScopedIp, String)],
         to_free: &[NetworkScopedIp],
     ) -> Result<bool> {
-        let guard = RecordGuard::new(before.key(), before)?;
+        let guard = RecordUnchangedCondition::new(before.key(), before)?;
         let mut txn = Txn::unconditional([Op::put(after.key(), encode(after)?)]);
-        let new_ips = self.add_compose_reserve_ops(after, to_reserve, &mut txn)?;
-        self.add_compose_free_ops(after, to_free, &mut txn)?;
-        self.require_free_on_segments(new_ips, &mut txn)?;
+        let new_ips = self.add_address_reservations_to_txn(after, to_reserve, &mut txn)?;
+        self.add_reservation_releases_to_txn(after, to_free, &mut txn)?;
+        self.add_segment_ips_free_guards_to_txn(new_ips, &mut txn)?;
 
         if self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
             return Ok(true);
@@ -286,7 +286,7 @@ impl Registry<'_> {
 
     /// Extends `txn` to reserve each address with its note. An address that `service` has already
     /// reserved gets the new note, and any other address must be free. Returns those other addresses.
-    fn add_compose_reserve_ops<'n>(
+    fn add_address_reservations_to_txn<'n>(
         &self,
         service: &ComposeServiceRecord,
         to_reserve: &'n [(NetworkScopedIp, String)],
@@ -300,16 +300,16 @@ impl Registry<'_> {
             txn.success.push(Op::put(key.clone(), encode(&reservation)?));
 
             if let Some(own_reservation) = own_reservation {
-                txn.compares.push(own_reservation.unchanged_guard());
+                txn.compares.push(own_reservation.revision_unchanged_txn_guard());
             } else {
-                txn.compares.push(Compare::key_missing(key));
+                txn.compares.push(Compare::key_missing_txn_guard(key));
                 new_ips.entry(&address.network).or_default().push(address.ip);
             }
         }
         Ok(new_ips)
     }
 
-    fn add_compose_free_ops(
+    fn add_reservation_releases_to_txn(
         &self,
         service: &ComposeServiceRecord,
         to_free: &[NetworkScopedIp],
@@ -317,7 +317,7 @@ impl Registry<'_> {
     ) -> Result<()> {
         for address in to_free {
             if let Some(existing) = self.read_compose_reservation(service, &address.key())? {
-                txn.compares.push(existing.unchanged_guard());
+                txn.compares.push(existing.revision_unchanged_txn_guard());
                 txn.success.push(existing.into_end_reservation_op()?);
             }
         }
@@ -326,7 +326,11 @@ impl Registry<'_> {
 
     /// Makes `txn` require that `new_ips` are also free in the other networks on the same layer 2
     /// segment.
-    fn require_free_on_segments(&self, new_ips: IpsByNetwork<'_>, txn: &mut Txn) -> Result<()> {
+    fn add_segment_ips_free_guards_to_txn(
+        &self,
+        new_ips: IpsByNetwork<'_>,
+        txn: &mut Txn,
+    ) -> Result<()> {
         // A transaction may have just `MAX_TXN_OPS` comparisons, and two are still to come. One
         // guards the service's record. The store client adds the other, so that a request whose
         // response was lost cannot be applied later.
@@ -335,8 +339,8 @@ impl Registry<'_> {
         for (network, ips) in new_ips {
             let spare_compares =
                 (MAX_TXN_OPS - COMPARES_ADDED_LATER).saturating_sub(txn.compares.len());
-            txn.compares.extend(self.build_absence_guards(
-                &self.sibling_address_spaces(network)?,
+            txn.compares.extend(self.build_ips_unused_txn_guards(
+                &self.other_address_spaces_on_same_segment(network)?,
                 &ips,
                 spare_compares,
             )?);
@@ -372,7 +376,7 @@ fn build_ip_reservation_record(
 ) -> AddressRecord {
     let address_record = AddressRecord::new_reservation(Some(note.to_owned()));
     match existing.and_then(|existing| existing.record.owner.as_ref()) {
-        Some(owner) => address_record.with_borrower(owner),
+        Some(owner) => address_record.with_attachment_using_reservation(owner),
         None => address_record,
     }
 }

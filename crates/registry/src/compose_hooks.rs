@@ -63,7 +63,7 @@ pub struct RecordedHook {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SidecarRun {
     /// A sequence number that orders the project's runs, regardless of clock changes. It starts at 1,
-    /// because 0 marks a hook that [may be left over](RecordedHook::may_be_left_over).
+    /// because 0 marks a hook that [may be left over](RecordedHook::is_unconfirmed_by_later_run).
     pub number: u64,
     pub service: ComposeName,
     pub container: String,
@@ -192,12 +192,12 @@ impl fmt::Display for HookHostObjectId {
 impl RecordedHook {
     /// Returns whether a later run has ended without this hook, but may have been interrupted. Such a
     /// hook stays in effect.
-    pub fn may_be_left_over(&self) -> bool {
+    pub fn is_unconfirmed_by_later_run(&self) -> bool {
         self.run.number == 0 && !self.expired
     }
 
     /// The mark is no field of its own, because 0.6.0 cannot update a record with unknown fields.
-    pub fn mark_left_over(&mut self) {
+    pub fn mark_unconfirmed_by_later_run(&mut self) {
         self.run.number = 0;
     }
 
@@ -229,7 +229,10 @@ impl RecordedHook {
 
     /// Returns the hook's entry for the attachment `owner`, if the hook requests that attachment.
     /// Expired hooks and `shape` hooks request no attachments.
-    pub fn find_requested_link(&self, owner: &AttachmentId) -> Option<&HookedInterface> {
+    pub fn find_interface_requested_by_hook(
+        &self,
+        owner: &AttachmentId,
+    ) -> Option<&HookedInterface> {
         if self.expired || self.as_attach().is_none() {
             return None;
         }
@@ -252,7 +255,9 @@ impl Registry<'_> {
     /// unreadable record.
     pub fn list_hooks(&self) -> Result<Vec<Result<ProjectHooksRecord>>> {
         let mut pairs = self.kv.get_prefix(&keys::one_host_compose_prefix(self.host))?;
-        pairs.retain(|pair| keys::parse_compose_hooks(self.host, &pair.key).is_some());
+        pairs.retain(|pair| {
+            keys::parse_project_from_compose_hooks_key(self.host, &pair.key).is_some()
+        });
         Ok(pairs.iter().map(decode_and_verify_key).collect())
     }
 }

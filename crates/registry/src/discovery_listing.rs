@@ -72,7 +72,7 @@ impl ContainerDescription {
     /// Reduces an oversized description to its ID and name. All labels are dropped rather than
     /// some, because a missing label might be the one that protects the container.
     #[must_use]
-    pub fn stripped_if_too_large(self) -> Self {
+    pub fn with_only_id_and_name_if_too_large(self) -> Self {
         if encode(&self).is_ok_and(|text| text.len() <= Self::MAX_JSON_BYTES) {
             return self;
         }
@@ -90,10 +90,11 @@ impl ContainerDescription {
     pub fn is_replica_of(&self, other: &Self) -> bool {
         let is_same_project =
             self.labels.get(COMPOSE_PROJECT_LABEL) == other.labels.get(COMPOSE_PROJECT_LABEL);
-        is_same_project && self.service_or_image() == other.service_or_image()
+        is_same_project
+            && self.compose_service_or_image_name() == other.compose_service_or_image_name()
     }
 
-    fn service_or_image(&self) -> &str {
+    fn compose_service_or_image_name(&self) -> &str {
         match self.labels.get(COMPOSE_SERVICE_LABEL) {
             Some(service) => service,
             None => self.image_repository(),
@@ -121,7 +122,7 @@ impl AttachmentRecord {
 
     /// Returns whether the attachment connects an engine's container to a network, which discovery
     /// requires.
-    pub fn is_discovery_candidate(&self) -> bool {
+    pub fn is_engine_container_in_network(&self) -> bool {
         self.network.is_some() && self.short_container_id().is_some()
     }
 
@@ -157,7 +158,7 @@ impl Registry<'_> {
 
     /// Returns the attachments of all hosts that are listed in discovery. This reads every
     /// attachment record.
-    pub fn attachments_with_listing(&self) -> Result<Vec<AttachmentRecord>> {
+    pub fn list_discovery_attachments_of_all_hosts(&self) -> Result<Vec<AttachmentRecord>> {
         let pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
         Ok(pairs
             .iter()
@@ -185,10 +186,10 @@ mod tests {
     fn a_container_keeps_all_of_its_labels_or_none() {
         let long = "x".repeat(ContainerDescription::MAX_JSON_BYTES / 2);
         let fitting = sample_description("web", &[("a", &long), ("b", "1")]);
-        assert_eq!(fitting.clone().stripped_if_too_large(), fitting);
+        assert_eq!(fitting.clone().with_only_id_and_name_if_too_large(), fitting);
 
         let stripped = sample_description("web", &[("a", &long), ("b", &long), ("c", "1")])
-            .stripped_if_too_large();
+            .with_only_id_and_name_if_too_large();
         assert!(stripped.is_too_large && stripped.labels.is_empty());
     }
 

@@ -81,28 +81,28 @@ pub struct DockerNetworkRecord {
     pub unfinished: bool,
     /// The tenant network that this Docker network declares, if it has the option `tenant`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub declaration: Option<TenantNetworkDeclaration>,
+    pub declaration: Option<DockerTenantNetworkConfig>,
 }
 
 impl DockerNetworkRecord {
     /// Returns the `attach_args` of the Docker network that netpipe creates for a network without a
     /// tenant or NAT. The redundant option is its mark, because 0.6.0 cannot remove a record with
     /// unknown fields.
-    pub fn unmanaged_mirror_args(network: &NetworkName) -> Vec<String> {
+    pub fn attach_args_for_unmanaged_mirror(network: &NetworkName) -> Vec<String> {
         vec![format!("net:{network}"), format!("--network={network}")]
     }
 
     /// Returns the network whose mirror this is, if it had no tenant or NAT when netpipe created the
     /// mirror. Such a mirror keeps neither the network nor its link from changing or going.
-    pub fn unmanaged_mirror_of(&self) -> Option<NetworkName> {
+    pub fn mirrored_unmanaged_network_name(&self) -> Option<NetworkName> {
         let Ok(LinkArg::Network(name)) = self.link_arg() else {
             return None;
         };
-        (self.attach_args == Self::unmanaged_mirror_args(&name)).then_some(name)
+        (self.attach_args == Self::attach_args_for_unmanaged_mirror(&name)).then_some(name)
     }
 
     pub fn is_unmanaged_mirror(&self) -> bool {
-        self.unmanaged_mirror_of().is_some()
+        self.mirrored_unmanaged_network_name().is_some()
     }
 
     /// Returns the link and VLAN that the network's own options name.
@@ -129,12 +129,12 @@ impl DockerNetworkRecord {
     }
 
     /// Returns this Docker network's entry for the `users` of a tenant's network.
-    pub fn network_user_id(&self) -> String {
+    pub fn id_in_network_user_list(&self) -> String {
         format!("{NETWORK_USER_PREFIX}{}/{}", self.host, self.id)
     }
 
     /// Returns the key of the Docker network record that an entry in a network's `users` refers to.
-    pub fn user_id_to_key(user: &str) -> Option<Vec<u8>> {
+    pub fn user_id_to_docker_network_key(user: &str) -> Option<Vec<u8>> {
         let (host, id) = user.strip_prefix(NETWORK_USER_PREFIX)?.rsplit_once('/')?;
         Some(keys::docker_network_key(host, id))
     }
@@ -158,7 +158,7 @@ impl KeyedRecord for DockerNetworkRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TenantNetworkDeclaration {
+pub struct DockerTenantNetworkConfig {
     pub tenant: TenantName,
     /// Whether the network needs an IPv4 subnet, which netpipe allocates if `subnets` has none.
     pub ipv4: bool,
@@ -186,7 +186,7 @@ pub struct TenantNetworkDeclaration {
     pub has_had_lists: bool,
 }
 
-impl TenantNetworkDeclaration {
+impl DockerTenantNetworkConfig {
     pub fn to_network_request(&self, internal: bool) -> NetworkRequest {
         let spec = NetworkSpec {
             tenant: Some(self.tenant.clone()),

@@ -105,14 +105,14 @@ impl AttachmentRecord {
     }
 
     /// Returns the addresses that the tenant's router on this host routes to the attachment.
-    pub fn routed_addresses(&self) -> Vec<IpNetwork> {
+    pub fn addresses_routed_by_tenant_router(&self) -> Vec<IpNetwork> {
         self.addresses.iter().copied().chain(self.engine_local_address()).collect()
     }
 
     /// Returns whether Docker manages the attachment's default routes, and so may move them to
     /// another of the container's networks. This holds for every Docker endpoint except in an
     /// internal tenant network, where netpipe manages them.
-    pub fn is_routed_by_docker(&self) -> bool {
+    pub fn are_default_routes_managed_by_docker(&self) -> bool {
         // netpipe gives its own default routes a metric, which Docker's routes lack.
         let is_routed_by_netpipe = self.tenant.is_some() && self.metric.is_some();
         self.is_docker_endpoint() && !is_routed_by_netpipe

@@ -8,7 +8,7 @@
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::keyed_record::KeyedRecord;
 use crate::networks::build_network_delete_txn;
 use crate::record::{NetworkRecord, decode, encode};
@@ -44,7 +44,7 @@ impl ContainerEngineRecords {
 
     /// Returns the decodable records under `prefix`. Keeps the text of the others in `unreadable`,
     /// and adds a guard for the prefix to `unchanged_guards`.
-    fn read_prefix<T: KeyedRecord>(
+    fn read_records_and_guard_key_prefix<T: KeyedRecord>(
         &mut self,
         registry: &Registry<'_>,
         prefix: Vec<u8>,
@@ -68,14 +68,14 @@ impl Registry<'_> {
     /// `None`.
     pub fn engine_records(&self, host: Option<&str>) -> Result<ContainerEngineRecords> {
         let mut records = ContainerEngineRecords::default();
-        records.services = records.read_prefix(
+        records.services = records.read_records_and_guard_key_prefix(
             self,
             host.map_or_else(keys::all_compose_prefix, keys::one_host_compose_prefix),
         )?;
 
         let prefix = host
             .map_or_else(keys::all_docker_networks_prefix, keys::one_host_docker_networks_prefix);
-        records.docker_networks = records.read_prefix(self, prefix)?;
+        records.docker_networks = records.read_records_and_guard_key_prefix(self, prefix)?;
         Ok(records)
     }
 
@@ -96,7 +96,7 @@ impl Registry<'_> {
 
         let mut guards = Vec::new();
         for (name, record) in networks {
-            guards.push(RecordGuard::new(keys::network_key(name), *record)?);
+            guards.push(RecordUnchangedCondition::new(keys::network_key(name), *record)?);
         }
         if self.commit_if_unchanged(&guards, txn, DiskSyncMode::Now)? {
             return Ok(true);
@@ -109,14 +109,22 @@ impl Registry<'_> {
 
     /// Replaces a record with a version that differs only in who uses the object. Returns `false`
     /// if the stored record no longer matches `before`.
-    pub fn update_record_users<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<bool> {
+    pub fn replace_record_if_unchanged<T: KeyedRecord>(
+        &self,
+        before: &T,
+        after: &T,
+    ) -> Result<bool> {
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
-        self.commit_if_unchanged(&[RecordGuard::new(before.key(), before)?], txn, DiskSyncMode::Now)
+        self.commit_if_unchanged(
+            &[RecordUnchangedCondition::new(before.key(), before)?],
+            txn,
+            DiskSyncMode::Now,
+        )
     }
 
-    /// Does the same as `update_record_users` for a network's record, which does not contain the
+    /// Does the same as `replace_record_if_unchanged` for a network's record, which does not contain the
     /// name that its key needs.
-    pub fn update_network_users(
+    pub fn replace_network_record_if_unchanged(
         &self,
         name: &NetworkName,
         before: &NetworkRecord,
@@ -124,7 +132,7 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let txn = Txn::unconditional([Op::put(keys::network_key(name), encode(after)?)]);
         self.commit_if_unchanged(
-            &[RecordGuard::new(keys::network_key(name), before)?],
+            &[RecordUnchangedCondition::new(keys::network_key(name), before)?],
             txn,
             DiskSyncMode::Now,
         )

@@ -50,14 +50,18 @@ impl FabricRecord {
 
     /// Starts a new epoch, in which the Raft member at `voter` is the only voter of a store that
     /// supersedes all earlier stores. `now` is in seconds since 1970.
-    pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
+    pub fn begin_single_voter_store_epoch(&mut self, voter: IpAddr, now: u64) {
         // The epoch must increase even if the clock is behind.
         let new_epoch = now.max(self.epoch() + 1);
         self.generation = new_epoch << EPOCH_SHIFT;
         self.managers = vec![voter];
     }
 
-    pub fn choose_transport(&mut self, transport: FabricTransport, port: Option<u16>) {
+    pub fn set_transport_in_new_generation(
+        &mut self,
+        transport: FabricTransport,
+        port: Option<u16>,
+    ) {
         self.generation += 1;
         self.transport = transport;
         self.port = port;
@@ -77,17 +81,17 @@ impl FabricRecord {
 
     /// Returns whether this record has an unencrypted transport from before `other` got WireGuard,
     /// as the record of a restored backup can.
-    pub fn predates_encryption_of(&self, other: &Self) -> bool {
+    pub fn predates_switch_to_wireguard(&self, other: &Self) -> bool {
         self.transport != FabricTransport::Wireguard
             && other.transport == FabricTransport::Wireguard
             && self.transport_chosen < other.transport_chosen
     }
 
-    pub fn client_port(&self) -> u16 {
+    pub fn store_client_port(&self) -> u16 {
         self.control_port.saturating_add(1)
     }
 
-    pub fn peer_port(&self) -> u16 {
+    pub fn store_raft_peer_port(&self) -> u16 {
         self.control_port.saturating_add(2)
     }
 }
@@ -196,7 +200,7 @@ impl FabricHosts {
         let mut hosts = BTreeMap::new();
 
         for (key, value) in pairs {
-            let Some((kind, host)) = keys::parse_node_or_vtep(key) else {
+            let Some((kind, host)) = keys::parse_kind_and_host_from_fabric_key(key) else {
                 continue;
             };
 
@@ -215,7 +219,7 @@ impl FabricHosts {
         Self(hosts)
     }
 
-    pub fn find_by_key_digest(&self, key: HexBytes32) -> Option<(&str, &NodeRecord)> {
+    pub fn find_host_by_public_key_digest(&self, key: HexBytes32) -> Option<(&str, &NodeRecord)> {
         self.0
             .iter()
             .map(|(name, (node, _))| (name.as_str(), node))

@@ -48,7 +48,7 @@ impl FreedIpPreviousOwners {
 
     pub fn from_attachment(record: &AttachmentRecord) -> Self {
         // Leave out the container's ID, because a recreated container has a different ID.
-        let mut names = record.access_list_names();
+        let mut names = record.names_matched_by_access_lists();
         names.retain(|name| !is_short_container_id(name));
 
         Self { version: RECORD_VERSION, host: record.owner.host.clone(), names }
@@ -74,7 +74,7 @@ impl FreedIpPreviousOwners {
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host
             && !self.names.is_empty()
-            && self.names.is_subset(&record.access_list_names())
+            && self.names.is_subset(&record.names_matched_by_access_lists())
     }
 }
 
@@ -90,7 +90,7 @@ impl Registry<'_> {
     ///
     /// `None` means that the address has no freed-address record. An unreadable record counts as
     /// unknown owners.
-    pub fn freed_address_record(
+    pub fn read_previous_owners_of_freed_ip(
         &self,
         tenant: &TenantName,
         ip: IpAddr,
@@ -102,7 +102,7 @@ impl Registry<'_> {
 
     /// Builds the write of an address's freed-address record, merged with any earlier record.
     /// `owners` is `None` if the previous owner is unknown.
-    fn freed_address_put_op(
+    fn build_freed_address_put_op(
         &self,
         tenant: &TenantName,
         ip: IpAddr,
@@ -110,7 +110,8 @@ impl Registry<'_> {
     ) -> Result<Op> {
         // A record may remain from the last time that the address was freed. Some host may then
         // still associate the address with that earlier owner, so its names are kept too.
-        let earlier = self.freed_address_record(tenant, ip)?.map(|(earlier, _)| earlier);
+        let earlier =
+            self.read_previous_owners_of_freed_ip(tenant, ip)?.map(|(earlier, _)| earlier);
         let owners = owners
             .and_then(|owners| owners.merged_with(earlier))
             .unwrap_or_else(FreedIpPreviousOwners::unknown);
@@ -121,7 +122,7 @@ impl Registry<'_> {
     /// Builds the operations that write a freed-address record for each of the `address_keys` that
     /// belongs to the attachment's network. Returns no operations outside a tenant, or if tracking
     /// is off.
-    pub fn freed_address_put_ops<'k>(
+    pub fn build_freed_address_put_ops<'k>(
         &self,
         record: &AttachmentRecord,
         address_keys: impl IntoIterator<Item = &'k Vec<u8>>,
@@ -139,7 +140,7 @@ impl Registry<'_> {
                 && record.network.as_ref() == Some(&network)
             {
                 let owners = FreedIpPreviousOwners::from_attachment(record);
-                ops.push(self.freed_address_put_op(tenant, ip, Some(owners))?);
+                ops.push(self.build_freed_address_put_op(tenant, ip, Some(owners))?);
             }
         }
         Ok(ops)
@@ -147,13 +148,13 @@ impl Registry<'_> {
 
     /// Records the address at `key` as freed, with an unknown previous owner. Does nothing if
     /// tracking is off, or the address is not in a tenant's network.
-    pub(super) fn record_freed_without_owner(&self, key: &[u8]) -> Result<()> {
+    pub(super) fn record_ip_freed_by_unknown_owner(&self, key: &[u8]) -> Result<()> {
         if self.records_freed_addresses
             && let Some((network, ip)) = keys::parse_network_and_ip(key)
             && let Ok(Some(spec)) = self.network(&network)
             && let Some(tenant) = &spec.tenant
         {
-            let put = self.freed_address_put_op(tenant, ip, None)?;
+            let put = self.build_freed_address_put_op(tenant, ip, None)?;
             self.kv.txn(&Txn::unconditional([put]))?;
         }
         Ok(())

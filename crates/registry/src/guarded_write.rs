@@ -1,5 +1,5 @@
 //! Writes to the store only if the records that the caller read are still unchanged. A
-//! `RecordGuard` encodes such a record again, and the transaction requires the stored JSON to be
+//! `RecordUnchangedCondition` encodes such a record again, and the transaction requires the stored JSON to be
 //! the same.
 
 use serde::Serialize;
@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_range_end};
 
 /// A record that must be unchanged for a transaction to commit.
-pub(super) struct RecordGuard {
+pub(super) struct RecordUnchangedCondition {
     key: Vec<u8>,
     /// The record's expected JSON, as this release encodes it.
     value: Vec<u8>,
@@ -19,7 +19,7 @@ pub(super) struct RecordGuard {
     reencode: fn(&KeyValue) -> Result<Vec<u8>>,
 }
 
-impl RecordGuard {
+impl RecordUnchangedCondition {
     pub fn new<T: Serialize + DeserializeOwned>(key: Vec<u8>, record: &T) -> Result<Self> {
         Ok(Self {
             key,
@@ -61,13 +61,14 @@ impl Registry<'_> {
     /// and the transaction compares its revision instead.
     pub(super) fn commit_if_unchanged(
         &self,
-        guards: &[RecordGuard],
+        guards: &[RecordUnchangedCondition],
         mut txn: Txn,
         sync_mode: DiskSyncMode,
     ) -> Result<bool> {
         let caller_compare_count = txn.compares.len();
-        let compare_json =
-            |guard: &RecordGuard| Compare::value_equals(guard.key.clone(), guard.value.clone());
+        let compare_json = |guard: &RecordUnchangedCondition| {
+            Compare::value_equals(guard.key.clone(), guard.value.clone())
+        };
         txn.compares.extend(guards.iter().map(compare_json));
         if self.commit_txn(&txn, sync_mode)? {
             return Ok(true);
@@ -84,7 +85,7 @@ impl Registry<'_> {
     /// encoded differently than expected.
     fn retry_with_revision_guards(
         &self,
-        guards: &[RecordGuard],
+        guards: &[RecordUnchangedCondition],
         mut txn: Txn,
         sync_mode: DiskSyncMode,
     ) -> Result<bool> {

@@ -54,7 +54,7 @@ impl AgentRecord {
     }
 
     /// An agent that does not say reads version 3. One without a release is later than this one.
-    pub(crate) fn reads_network_version(&self, version: u32) -> bool {
+    pub(crate) fn can_agent_read_network_record_version(&self, version: u32) -> bool {
         self.release.is_empty()
             || version <= self.network_version.unwrap_or(VERSION_WITH_PORT_SECURITY)
     }
@@ -65,7 +65,7 @@ impl AgentRecord {
     }
 
     #[must_use]
-    pub(super) fn with_liveness_probe(self) -> Self {
+    pub(super) fn with_liveness_probe_flag_set(self) -> Self {
         Self { is_probed: true, ..self }
     }
 }
@@ -100,7 +100,8 @@ pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
         let mut request = RangeRequest::for_prefix(prefix.clone()).with_limit(1);
         // Read one key per host, and then skip to the end of that host's prefix.
         while let Some(pair) = kv.range(&request)?.kvs.into_iter().next() {
-            let Some((host, host_prefix)) = keys::parse_host_name_and_prefix(&prefix, &pair.key)
+            let Some((host, host_prefix)) =
+                keys::parse_host_name_and_its_key_prefix(&prefix, &pair.key)
             else {
                 break;
             };
@@ -128,8 +129,11 @@ fn read_range_batch(kv: &dyn Kv, batch: &[RangeRequest]) -> Result<Vec<RangeResp
 impl Registry<'_> {
     /// Returns the attachments that use `link` under any host name that may be on this machine.
     /// Several host names may share one network namespace.
-    pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
-        let ranges = self.link_user_ranges_on_machine(link)?;
+    pub fn list_link_attachments_on_this_machine(
+        &self,
+        link: &IfName,
+    ) -> Result<Vec<AttachmentId>> {
+        let ranges = self.link_index_key_ranges_for_this_machine(link)?;
 
         let mut owners = Vec::new();
         for batch in ranges.chunks(MAX_TXN_OPS) {
@@ -138,7 +142,7 @@ impl Registry<'_> {
                 .iter()
                 .flat_map(|range| &range.kvs)
                 .filter(|pair| keys::is_user_key_of_link(&pair.key, link))
-                .filter_map(|pair| keys::parse_link_user(&pair.key));
+                .filter_map(|pair| keys::parse_attachment_from_link_user_key(&pair.key));
             owners.extend(link_users);
         }
         Ok(owners)
@@ -153,12 +157,12 @@ impl Registry<'_> {
     /// ```
     ///
     /// The skipped ranges hold most of the keys.
-    fn link_user_ranges_on_machine(&self, link: &IfName) -> Result<Vec<RangeRequest>> {
+    fn link_index_key_ranges_for_this_machine(&self, link: &IfName) -> Result<Vec<RangeRequest>> {
         let index_prefix = keys::all_link_users_prefix();
         let mut gap_start = index_prefix.clone();
         let mut ranges = Vec::new();
 
-        for (host_prefix, location) in self.host_locations_by_index_prefix()? {
+        for (host_prefix, location) in self.classify_hosts_as_this_or_other_machine()? {
             let host_end = prefix_range_end(&host_prefix);
             ranges.push(RangeRequest::for_range(gap_start, host_prefix));
             if let HostLocation::ThisMachine { host } = location {
@@ -173,7 +177,7 @@ impl Registry<'_> {
 
     /// Returns the location of each host that has a recorded machine ID, by the host's prefix in the
     /// index of attachments by link. The map is empty if this host has no recorded ID.
-    fn host_locations_by_index_prefix(&self) -> Result<BTreeMap<Vec<u8>, HostLocation>> {
+    fn classify_hosts_as_this_or_other_machine(&self) -> Result<BTreeMap<Vec<u8>, HostLocation>> {
         let mut locations = BTreeMap::new();
         let Some(own_machine_id) = self.machine_id_of_host(self.host)? else {
             return Ok(locations);
@@ -181,7 +185,8 @@ impl Registry<'_> {
 
         let ids_prefix = keys::host_machine_ids_prefix();
         for pair in self.kv.get_prefix(&ids_prefix)? {
-            let Some((host, _)) = keys::parse_host_name_and_prefix(&ids_prefix, &pair.key) else {
+            let Some((host, _)) = keys::parse_host_name_and_its_key_prefix(&ids_prefix, &pair.key)
+            else {
                 continue;
             };
             let Ok(record) = decode::<HostMachineIdRecord>(&pair.key, &pair.value) else {
@@ -200,7 +205,8 @@ impl Registry<'_> {
     }
 
     pub fn link_is_used_on_machine(&self, link: &IfName) -> Result<bool> {
-        Ok(self.link_is_used(link)? || !self.link_users_on_machine(link)?.is_empty())
+        Ok(self.is_link_used_by_attachment(link)?
+            || !self.list_link_attachments_on_this_machine(link)?.is_empty())
     }
 
     pub fn machine_id_of_host(&self, host: &str) -> Result<Option<String>> {

@@ -73,7 +73,7 @@ impl HostLinkId {
         }
     }
 
-    pub(super) fn to_host_addresses(
+    pub(super) fn pair_ips_with_owning_link(
         &self,
         ips: impl IntoIterator<Item = IpNetwork>,
     ) -> Vec<HostAddress> {
@@ -118,7 +118,7 @@ impl HostAddress {
     /// Returns the store key of the address record that keeps containers from getting this address.
     pub fn key(&self) -> Vec<u8> {
         let HostLinkId { host, name, .. } = &self.owner;
-        let address_space = NetworkName::for_host_addresses(&self.owner.link);
+        let address_space = NetworkName::address_space_name_for_host_ips(&self.owner.link);
         keys::host_own_interface_ip_key(&address_space, self.ip, host, name)
     }
 
@@ -141,17 +141,17 @@ impl HostAddress {
 /// Returns the host addresses that a stored record lists. Empty if the record is of another kind or
 /// cannot be read.
 pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAddress> {
-    fn decode_addresses_as<T: KeyedRecord>(pair: &KeyValue) -> Vec<HostAddress> {
+    fn decode_host_addresses_of_record_type<T: KeyedRecord>(pair: &KeyValue) -> Vec<HostAddress> {
         decode_and_verify_key::<T>(pair)
             .map_or_else(|_| Vec::new(), |record| record.host_addresses())
     }
 
     if pair.key.starts_with(&keys::all_bridges_prefix()) {
-        decode_addresses_as::<BridgeRecord>(pair)
+        decode_host_addresses_of_record_type::<BridgeRecord>(pair)
     } else if pair.key.starts_with(&keys::all_nic_ports_prefix()) {
-        decode_addresses_as::<NicPortRecord>(pair)
+        decode_host_addresses_of_record_type::<NicPortRecord>(pair)
     } else if pair.key.starts_with(&keys::every_host_tunnels_prefix()) {
-        decode_addresses_as::<TunnelRecord>(pair)
+        decode_host_addresses_of_record_type::<TunnelRecord>(pair)
     } else {
         Vec::new()
     }
@@ -179,7 +179,7 @@ impl Registry<'_> {
     /// With `free`, a stale entry is also deleted, and the result is `false` if the link's
     /// record changed meanwhile.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
-        let Some(still_stale) = self.staleness_condition(entry)? else {
+        let Some(still_stale) = self.build_txn_guard_if_address_is_stale(entry)? else {
             return Ok(false);
         };
         if !free {
@@ -192,10 +192,10 @@ impl Registry<'_> {
 
     /// Returns `None` if the link's record still lists the address of `entry`, or cannot be
     /// decoded. Otherwise returns the condition that the link's record stays as it is now.
-    fn staleness_condition(&self, entry: &HostAddress) -> Result<Option<Compare>> {
+    fn build_txn_guard_if_address_is_stale(&self, entry: &HostAddress) -> Result<Option<Compare>> {
         let key = entry.owner.record_key();
         let Some(link_record) = self.kv.get(&key)? else {
-            return Ok(Some(Compare::key_missing(key)));
+            return Ok(Some(Compare::key_missing_txn_guard(key)));
         };
 
         // A record that cannot be decoded, such as a later release's, might still list the address,

@@ -75,7 +75,7 @@ impl StoredHostRegistration {
     }
 
     /// Reads the registration from an embedded store, in which every change is this host's.
-    pub fn read_embedded(kv: &dyn Kv, host: &str) -> Result<Self> {
+    pub fn read_registration_from_embedded_store(kv: &dyn Kv, host: &str) -> Result<Self> {
         let revision = kv.range(&RangeRequest::for_key(keys::host_last_write_key(host)))?.revision;
         Ok(Self { machine: None, agent: None, position: revision, revision, restored: None })
     }
@@ -91,9 +91,9 @@ impl StoredHostRegistration {
     /// another boot is registered under the name. After `false`, `claim_host_name` has work to do.
     /// Fails if another machine owns the name.
     /// Unlike `claim_host_name`, this method does not contact the store.
-    pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
+    pub fn can_use_name_without_new_claim(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let needs_claim = self.check_name_ownership(claimant)? == NameOwnership::Unclaimed;
-        Ok(!needs_claim && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
+        Ok(!needs_claim && decode_agent_if_from_other_boot(self.agent.as_ref(), claimant).is_none())
     }
 
     fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<NameOwnership> {
@@ -119,7 +119,7 @@ impl StoredHostRegistration {
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let ownership = self.check_name_ownership(claimant)?;
-        if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
+        if let Some((pair, agent)) = decode_agent_if_from_other_boot(self.agent.as_ref(), claimant)
             && evict_agent_unless_alive(kv, pair, agent, claimant)? == AgentStatus::Alive
         {
             return Err(cloned_machine_error(claimant.host));
@@ -135,7 +135,7 @@ impl StoredHostRegistration {
         let key = keys::host_machine_id_key(claimant.host);
         let version = RECORD_VERSION;
         let value = encode(&HostMachineIdRecord { version, machine })?;
-        let if_unclaimed = Txn::when([Compare::key_missing(key.clone())]);
+        let if_unclaimed = Txn::when([Compare::key_missing_txn_guard(key.clone())]);
         if !kv.txn(&if_unclaimed.then([Op::put(key, value)]))?.succeeded {
             // Another process claimed the name first. Fail unless it did so for this machine.
             Self::read(kv, claimant.host)?.check_name_ownership(claimant)?;
@@ -157,8 +157,9 @@ fn name_taken_error(claimant: &HostNameClaimant<'_>, machine_key: &[u8]) -> Erro
     let HostNameClaimant { host, prefix, .. } = claimant;
     let key = format!("{prefix}{}", String::from_utf8_lossy(machine_key));
     // The suggested key already starts with the prefix, so `kv del` must not add it again.
-    let delete =
-        command!("netpipe kv del").literal_if(!prefix.is_empty(), "--kv-prefix ''").operand(&key);
+    let delete = command!("netpipe kv del")
+        .append_literal_if(!prefix.is_empty(), "--kv-prefix ''")
+        .operand(&key);
 
     Error::conflict(format!("another host has the name `{host}` in this store"))
         .with_hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
@@ -183,7 +184,7 @@ fn cloned_machine_error(host: &str) -> Error {
 
 /// Decodes an agent's record, and returns it with its `pair` if the agent is from a different boot
 /// than the claimant. A missing or undecodable record gives `None`.
-fn decode_other_boot_agent<'p>(
+fn decode_agent_if_from_other_boot<'p>(
     pair: Option<&'p KeyValue>,
     claimant: &HostNameClaimant<'_>,
 ) -> Option<(&'p KeyValue, AgentRecord)> {
@@ -226,7 +227,7 @@ fn evict_agent_unless_alive(
         // An agent that has stopped renewing its lease gets no time to answer.
         Probe { revision: agent_pair.mod_revision, deadline: Instant::now() }
     };
-    await_answer_or_evict(kv, &agent_pair.key, &probe, claimant)
+    await_agent_probe_answer_or_evict(kv, &agent_pair.key, &probe, claimant)
 }
 
 struct Probe {
@@ -258,15 +259,15 @@ fn mark_agent_as_probed(
 
     // The flagged record keeps the agent's lease, so that the key still expires if the agent is
     // dead.
-    let value = encode(&agent.with_liveness_probe())?;
-    let put = Op::put_leased(agent_pair.key.clone(), value, agent_pair.lease);
+    let value = encode(&agent.with_liveness_probe_flag_set())?;
+    let put = Op::put_op_with_lease(agent_pair.key.clone(), value, agent_pair.lease);
     let unchanged = Compare::mod_revision_equals(agent_pair.key.clone(), agent_pair.mod_revision);
     let response = kv.txn(&Txn::when([unchanged]).then([put]))?;
     Ok(if response.succeeded { response.revision } else { agent_pair.mod_revision })
 }
 
 /// Waits until the agent answers or its `key` disappears. At the deadline, deletes the key.
-fn await_answer_or_evict(
+fn await_agent_probe_answer_or_evict(
     kv: &dyn Kv,
     key: &[u8],
     probe: &Probe,
@@ -274,7 +275,8 @@ fn await_answer_or_evict(
 ) -> Result<AgentStatus> {
     loop {
         let stored = kv.get(key)?;
-        let Some((current, agent)) = decode_other_boot_agent(stored.as_ref(), claimant) else {
+        let Some((current, agent)) = decode_agent_if_from_other_boot(stored.as_ref(), claimant)
+        else {
             return Ok(AgentStatus::Gone);
         };
         // A new revision counts as an answer only if the probe flag is clear: another process may

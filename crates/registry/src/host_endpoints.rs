@@ -112,7 +112,7 @@ impl Registry<'_> {
 
     /// Notes the addresses of a host that is about to be removed. This has no effect on the others'
     /// tunnels until the host's records are gone.
-    pub fn announce_departure(&self, host: &str) -> Result<()> {
+    pub fn record_addresses_of_departing_host(&self, host: &str) -> Result<()> {
         let endpoints = self.host_endpoints()?.remove(host).unwrap_or_default();
         let addresses = BTreeSet::from_iter(endpoints.addresses());
         if addresses.is_empty() {
@@ -138,7 +138,7 @@ impl Registry<'_> {
     fn read_departed_hosts(&self) -> Result<(DepartedHostsRecord, Compare)> {
         let key = keys::departed_hosts_key();
         Ok(match self.kv.get(&key)? {
-            None => (DepartedHostsRecord::default(), Compare::key_missing(key)),
+            None => (DepartedHostsRecord::default(), Compare::key_missing_txn_guard(key)),
             Some(pair) => (
                 decode(&key, &pair.value).unwrap_or_default(),
                 Compare::mod_revision_equals(key, pair.mod_revision),

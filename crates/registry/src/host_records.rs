@@ -1,7 +1,7 @@
 //! Reads the part of a shared store that a host keeps as its local copy: its own records, and all
 //! networks and services.
 //!
-//! Most of the copy consists of whole key ranges (`host_key_ranges`). Addresses are read key by
+//! Most of the copy consists of whole key ranges (`key_ranges_of_local_copy`). Addresses are read key by
 //! key, because their ranges mix those of all hosts. A query by revision does not reveal deletions,
 //! so each kind of change reaches the copy in its own way:
 //!
@@ -12,7 +12,7 @@
 //! - The caller may have deleted a key itself, as when a container is detached. It passes that key
 //!   in as *touched*, and the key is read individually.
 //! - Someone else deleted a key, as when another host removes a network. The range's key count then
-//!   differs from the copy's (`find_key_count_mismatches`), after which `find_unsynced_keys` finds
+//!   differs from the copy's (`find_key_count_mismatches`), after which `find_keys_only_in_copy_or_only_in_store` finds
 //!   the key.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,12 +47,12 @@ pub fn read_records_for_local_copy(
     host: &str,
     candidate_keys: &BTreeSet<Vec<u8>>,
 ) -> Result<(Revision, KeyValueMap)> {
-    let (revision, responses) = read_ranges_atomically(kv, host_key_ranges(host))?;
+    let (revision, responses) = read_ranges_atomically(kv, key_ranges_of_local_copy(host))?;
     let mut pairs: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
 
     // Read addresses by key: an address space holds the addresses of all hosts, which may be very
     // many.
-    let used_address_keys = collect_address_keys(&pairs);
+    let used_address_keys = address_keys_owned_by_records(&pairs);
     // A candidate address that none of the host's records uses may still be reserved by one of the
     // host's container engines. Read the address's own record to find out.
     let reserved_addresses =
@@ -81,7 +81,7 @@ pub fn read_address_records_held_on_host(
 
 /// Returns the key ranges of a host's local copy: the host's records and machine ID, all networks
 /// and services, and the last restore.
-pub(super) fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
+pub(super) fn key_ranges_of_local_copy(host: &str) -> Vec<RangeRequest> {
     let shared = [keys::networks_prefix(), keys::services_ports_and_drains_prefix()];
     let prefixes = keys::host_record_prefixes(host).into_iter().chain(shared);
     let ranges = prefixes.map(RangeRequest::for_prefix);
@@ -139,7 +139,7 @@ fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
 
 pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
     let is_in_copied_range =
-        host_key_ranges(host).iter().any(|range| range_contains_key(range, key));
+        key_ranges_of_local_copy(host).iter().any(|range| range_contains_key(range, key));
     is_in_copied_range || (is_address_key(key) && is_address_held_on_host(host, key, value))
 }
 
@@ -168,7 +168,7 @@ pub struct LocalCopyDelta {
     pub revision: Revision,
     /// The new value of each changed key. `None` if the key is to be deleted.
     pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// The shared store's key count for each of `host_key_ranges`, which
+    /// The shared store's key count for each of `key_ranges_of_local_copy`, which
     /// `find_key_count_mismatches` compares with the copy's.
     range_counts: Vec<RangeKeyCount>,
 }
@@ -195,21 +195,23 @@ impl LocalCopyDelta {
         // Split the touched keys by whether the copy has them. Those that it has may have been
         // deleted from the store, and addresses that it lacks may be new.
         let new_address_keys = find_address_keys_missing_from(copy, touched);
-        let touched_in_copy = read_from_copy(copy, touched);
+        let touched_in_copy = read_keys_from_local_copy(copy, touched);
         let Some(shared_changes) = SharedChanges::read(shared, host, since, &touched_in_copy)?
         else {
             return Ok(None);
         };
 
-        let mut old_pairs = read_from_copy(copy, shared_changes.pairs.iter().map(|pair| &pair.key));
+        let mut old_pairs =
+            read_keys_from_local_copy(copy, shared_changes.pairs.iter().map(|pair| &pair.key));
         old_pairs.extend(touched_in_copy);
 
         // An address may have changed if a changed record owns it, before or after the change.
         let mut address_keys = new_address_keys;
-        address_keys.extend(collect_address_keys(&old_pairs));
-        address_keys.extend(collect_address_keys(&shared_changes.pairs));
+        address_keys.extend(address_keys_owned_by_records(&old_pairs));
+        address_keys.extend(address_keys_owned_by_records(&shared_changes.pairs));
         let address_keys = Vec::from_iter(address_keys);
-        let current_pairs = add_own_addresses(shared, host, shared_changes.pairs, &address_keys)?;
+        let current_pairs =
+            with_own_address_records_from_store(shared, host, shared_changes.pairs, &address_keys)?;
 
         // A store that is older than the local copy was restored from a backup.
         if shared_changes.revision < since {
@@ -271,7 +273,7 @@ impl SharedChanges {
         since: Revision,
         touched_pairs: &[KeyValue],
     ) -> Result<Option<Self>> {
-        let ranges = host_key_ranges(host);
+        let ranges = key_ranges_of_local_copy(host);
         let modified_requests =
             ranges.iter().map(|range| with_modified_after_filter(range.clone(), since));
         let touched_requests =
@@ -295,7 +297,7 @@ impl SharedChanges {
 
 /// Returns the pairs that the copy has under `wanted_keys`. A key that cannot be read counts as
 /// missing.
-fn read_from_copy<'k>(
+fn read_keys_from_local_copy<'k>(
     copy: &dyn Kv,
     wanted_keys: impl IntoIterator<Item = &'k Vec<u8>>,
 ) -> Vec<KeyValue> {
@@ -312,13 +314,13 @@ fn find_address_keys_missing_from(copy: &dyn Kv, touched: &BTreeSet<Vec<u8>>) ->
 
 /// Returns the changed `pairs` plus the store's current records at `address_keys`. Addresses that
 /// do not belong in the copy are left out.
-fn add_own_addresses(
+fn with_own_address_records_from_store(
     shared: &dyn Kv,
     host: &str,
     mut pairs: Vec<KeyValue>,
     address_keys: &[Vec<u8>],
 ) -> Result<Vec<KeyValue>> {
-    let owned_by_changed_records = collect_address_keys(&pairs);
+    let owned_by_changed_records = address_keys_owned_by_records(&pairs);
     pairs.extend(get_given_keys_in_batches(shared, address_keys)?);
 
     // An address stays in the copy if a changed record uses it. It also stays if the store names an
@@ -332,7 +334,7 @@ fn add_own_addresses(
 }
 
 /// Returns the keys in `ranges` that exist in only one of the copy and the shared store.
-pub fn find_unsynced_keys(
+pub fn find_keys_only_in_copy_or_only_in_store(
     shared: &dyn Kv,
     copy: &dyn Kv,
     ranges: Vec<RangeRequest>,
@@ -352,7 +354,7 @@ pub fn find_unsynced_keys(
 
 /// Returns the keys of the addresses that the attachment, bridge, port and tunnel records in
 /// `pairs` own.
-fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
+fn address_keys_owned_by_records(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
     let attachment_keys = pairs
         .iter()
         .filter(|pair| keys::parse_attachment_id(&pair.key).is_some())
@@ -379,7 +381,8 @@ pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
         return link.record_key();
     }
 
-    let owner_in_key = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
+    let owner_in_key =
+        keys::parse_attachment_id(key).or_else(|| keys::parse_attachment_from_link_user_key(key));
     let owner_in_value = address_record.and_then(|record| record.owner);
     match owner_in_key.or(owner_in_value) {
         Some(owner) => keys::attachment_key(&owner),

@@ -36,7 +36,7 @@ fn host_running_error(host: &str) -> Error {
         .with_hint("shut it down first; a lease ends 10 seconds after its agent")
         .with_hint(format!(
             "in a fabric, this shuts out a running host: {}",
-            command!("netpipe host del").operand_with_options(host, &command!("--force"))
+            command!("netpipe host del").append_operand_with_options(host, &command!("--force"))
         ))
 }
 
@@ -54,7 +54,7 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// A usage error if `host` is this host, and a conflict if the host's agent is running.
-    pub fn records_of_stopped_host(&self, host: &str) -> Result<HostRecordsToRemove> {
+    pub fn list_records_if_host_is_stopped(&self, host: &str) -> Result<HostRecordsToRemove> {
         // For this host, skip the check: `records_of_other_host` returns the usage error.
         if host != self.host && self.kv.get(&keys::running_agent_key(host))?.is_some() {
             return Err(host_running_error(host));
@@ -86,11 +86,11 @@ impl Registry<'_> {
             to_remove.records.extend(records);
         }
 
-        self.add_addresses_and_drain(host, &mut to_remove)?;
+        self.collect_addresses_and_drain_to_remove(host, &mut to_remove)?;
         Ok(to_remove)
     }
 
-    fn add_addresses_and_drain(
+    fn collect_addresses_and_drain_to_remove(
         &self,
         host: &str,
         to_remove: &mut HostRecordsToRemove,
@@ -121,13 +121,14 @@ impl Registry<'_> {
         let single_keys = [
             keys::host_machine_id_key,
             keys::host_last_write_key,
-            keys::agent_last_write_key,
+            keys::host_last_non_record_write_key,
             keys::applied_revisions_key,
             keys::drained_host_key,
         ]
         .map(|key| Op::delete(key(host)));
 
-        let if_agent_stopped = Txn::when([Compare::key_missing(keys::running_agent_key(host))]);
+        let if_agent_stopped =
+            Txn::when([Compare::key_missing_txn_guard(keys::running_agent_key(host))]);
         let txn = if_agent_stopped.then(records.into_iter().chain(single_keys));
         if !self.kv.txn(&txn)?.succeeded {
             return Err(host_running_error(host));
@@ -138,7 +139,7 @@ impl Registry<'_> {
         let is_fabric = self.kv.get(&keys::fabric_settings_key())?.is_some();
         let tracking_registry = self.with_freed_address_tracking(is_fabric);
         for key in &to_remove.address_keys {
-            tracking_registry.record_freed_without_owner(key)?;
+            tracking_registry.record_ip_freed_by_unknown_owner(key)?;
             self.update_address_owners(key, |owners| {
                 let remaining =
                     owners.drain(..).filter_map(|owner| owner.without_owner_on_host(host));
@@ -152,10 +153,15 @@ impl Registry<'_> {
     /// no running agent.
     ///
     /// If the store cannot be read, `error` is returned unchanged.
-    pub fn add_offline_host_hints(&self, network: &NetworkName, error: Error) -> Error {
-        let (Ok(used_addresses), Ok(agents)) =
-            (self.used_address_results(Some(network)), host::list_running_agents(self.kv))
-        else {
+    pub fn add_offline_host_del_hints_to_error(
+        &self,
+        network: &NetworkName,
+        error: Error,
+    ) -> Error {
+        let (Ok(used_addresses), Ok(agents)) = (
+            self.list_used_addresses_with_decode_errors(Some(network)),
+            host::list_running_agents(self.kv),
+        ) else {
             return error;
         };
 

@@ -63,7 +63,7 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
         // If another process has changed a key of some batch, plan again.
         let mut all_committed = true;
         for batch in batches {
-            if commit_batch(kv, batch, &stored)? {
+            if commit_writes_if_keys_unchanged(kv, batch, &stored)? {
                 changed_count += batch.len();
             } else {
                 all_committed = false;
@@ -79,7 +79,11 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
 
 /// Performs the writes of `batch`, unless one of their keys has changed since `stored` was read.
 /// Returns whether they were performed.
-fn commit_batch(kv: &dyn Kv, batch: &[PlannedWrite], stored: &StoredKeyValues) -> Result<bool> {
+fn commit_writes_if_keys_unchanged(
+    kv: &dyn Kv,
+    batch: &[PlannedWrite],
+    stored: &StoredKeyValues,
+) -> Result<bool> {
     // The revision 0 matches a key that does not exist.
     let unchanged = batch.iter().map(|write| {
         let revision = stored.get(&write.key).map_or(0, |pair| pair.mod_revision);
@@ -129,7 +133,7 @@ impl LocalRecordSnapshot<'_> {
             // An address can have owners on several hosts, so its record is merged. A record of
             // this host is overwritten. Any other key, such as a network's, is left alone.
             if keys::parse_network_and_ip(key).is_some() {
-                if let Some(op) = self.plan_address_change(key, stored_pair)? {
+                if let Some(op) = self.plan_address_record_merge(key, stored_pair)? {
                     address_changes.push(PlannedWrite { key: key.clone(), op });
                 }
             } else if host_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
@@ -149,7 +153,7 @@ impl LocalRecordSnapshot<'_> {
 
     /// Plans the write that merges this host's knowledge into the address record at `key`. Returns
     /// `None` if nothing changes.
-    fn plan_address_change(
+    fn plan_address_record_merge(
         &self,
         key: &[u8],
         stored_pair: Option<&KeyValue>,
@@ -180,7 +184,7 @@ impl LocalRecordSnapshot<'_> {
     ///
     /// - An owner on this host, such as an earlier container, is replaced by `web`.
     /// - An owner on another host stays beside `web`, unless the store was restored from a backup.
-    ///   Then `settle_claims_after_restore` decides.
+    ///   Then `drop_losing_address_claims_after_restore` decides.
     /// - A reservation that belongs to no host is dropped if it predates the loss, or if `web` got
     ///   the address from a reservation. Otherwise it stays.
     fn merged_address_owners(
@@ -190,14 +194,18 @@ impl LocalRecordSnapshot<'_> {
         predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
         if !local.iter().any(|owner| self.is_own(owner)) {
-            return self.owners_of_address_unused_here(local, stored);
+            return self.merge_owners_of_ip_unused_on_this_host(local, stored);
         }
         // The snapshot may also list owners on other hosts. For those, the store's version counts.
         local.retain(|owner| self.is_own(owner));
 
         if let Some(backup) = self.restored {
             let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
-            self.settle_claims_after_restore(&mut local, &mut stored, is_from_outdated_backup);
+            self.drop_losing_address_claims_after_restore(
+                &mut local,
+                &mut stored,
+                is_from_outdated_backup,
+            );
         }
 
         // The store may have a reservation that belongs to no host, as from `netpipe ip reserve`.
@@ -209,12 +217,12 @@ impl LocalRecordSnapshot<'_> {
             stored.retain(|owner| owner.owner_host().is_some());
         }
 
-        self.replace_own_owners(stored, local)
+        self.with_this_hosts_address_owners_replaced(stored, local)
     }
 
     /// Decides between this host's claims to an address (`local`) and those of other hosts (in
     /// `stored`), and removes the claims that lose. A *claim* is one owner's entry.
-    fn settle_claims_after_restore(
+    fn drop_losing_address_claims_after_restore(
         &self,
         local: &mut Vec<AddressRecord>,
         stored: &mut Vec<AddressRecord>,
@@ -242,7 +250,7 @@ impl LocalRecordSnapshot<'_> {
 
     /// Replaces this host's owners in `stored` by `local`. The new owners go where the first old
     /// one was in the list, or to the end if there was none.
-    fn replace_own_owners(
+    fn with_this_hosts_address_owners_replaced(
         &self,
         mut stored: Vec<AddressRecord>,
         local: Vec<AddressRecord>,
@@ -264,7 +272,7 @@ impl LocalRecordSnapshot<'_> {
     }
 
     /// Merges the owners of an address that has no owner on this host in `local`.
-    fn owners_of_address_unused_here(
+    fn merge_owners_of_ip_unused_on_this_host(
         &self,
         mut local: Vec<AddressRecord>,
         stored: Vec<AddressRecord>,
@@ -340,9 +348,9 @@ mod tests {
                 ifname: "eth1".parse().unwrap(),
             };
             if word.ends_with('+') {
-                reservation.with_borrower(&owner)
+                reservation.with_attachment_using_reservation(&owner)
             } else {
-                AddressRecord::new_owned_by(&owner)
+                AddressRecord::new_address_record_for_owner(&owner)
             }
         };
         text.split_whitespace().map(parse_owner).collect()

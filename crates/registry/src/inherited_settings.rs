@@ -68,7 +68,7 @@ impl AttachmentRecord {
     }
 
     /// Returns the MTU that the network had when the attachment last inherited its settings.
-    pub fn network_mtu(&self) -> Option<u32> {
+    pub fn last_inherited_network_mtu(&self) -> Option<u32> {
         Some(self.inherited.as_ref()?.settings.mtu?.0)
     }
 
@@ -82,7 +82,7 @@ impl InheritedNetworkSettings {
         self.bridge.as_ref().or(self.parent.as_ref())
     }
 
-    pub fn spec_with_addressing(&self, spec: &NetworkSpec) -> NetworkSpec {
+    pub fn spec_with_inherited_subnets_and_gateways(&self, spec: &NetworkSpec) -> NetworkSpec {
         NetworkSpec {
             subnets: self.subnets.clone(),
             gateways: self.gateways.clone(),

@@ -8,7 +8,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::host_address::HostAddress;
 use crate::record::{decode, encode};
 use crate::{Registry, concurrent_change_error};
@@ -29,7 +29,7 @@ pub trait KeyedRecord: Serialize + DeserializeOwned {
 /// allows 128 operations.
 const MAX_ADDRESS_OPS_PER_TXN: usize = 100;
 
-const NO_GUARDS: &[RecordGuard] = &[];
+const NO_GUARDS: &[RecordUnchangedCondition] = &[];
 
 pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     before: Option<&T>,
@@ -83,8 +83,9 @@ impl Registry<'_> {
         // removed.
         let _: T = decode(&key, &value)?;
 
-        let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
-        self.commit_with_address_ops(
+        let txn =
+            Txn::when([Compare::key_missing_txn_guard(key.clone())]).then([Op::put(key, value)]);
+        self.commit_record_with_address_entries(
             NO_GUARDS,
             txn,
             host_address_diff_ops(None, Some(record))?,
@@ -94,9 +95,9 @@ impl Registry<'_> {
 
     /// Commits a record's change together with its address entries. Entries that do not fit into
     /// the transaction are written afterwards.
-    pub(super) fn commit_with_address_ops(
+    pub(super) fn commit_record_with_address_entries(
         &self,
-        guards: &[RecordGuard],
+        guards: &[RecordUnchangedCondition],
         mut txn: Txn,
         mut entries: Vec<Op>,
         sync_mode: DiskSyncMode,
@@ -131,9 +132,9 @@ impl Registry<'_> {
         after: &T,
         sync_mode: DiskSyncMode,
     ) -> Result<()> {
-        let guard = RecordGuard::new(before.key(), before)?;
+        let guard = RecordUnchangedCondition::new(before.key(), before)?;
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
-        self.commit_with_address_ops(
+        self.commit_record_with_address_entries(
             &[guard],
             txn,
             host_address_diff_ops(Some(before), Some(after))?,
@@ -166,7 +167,7 @@ impl Registry<'_> {
             }
         }
 
-        self.commit_with_address_ops(NO_GUARDS, txn, entries, DiskSyncMode::Now)
+        self.commit_record_with_address_entries(NO_GUARDS, txn, entries, DiskSyncMode::Now)
     }
 
     /// Works like [`Registry::delete_record`] for each record, with as few transactions as fit.
@@ -198,7 +199,7 @@ impl Registry<'_> {
     /// unchanged.
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
         let txn = Txn::unconditional([Op::delete(record.key())]);
-        self.commit_with_address_ops(
+        self.commit_record_with_address_entries(
             NO_GUARDS,
             txn,
             host_address_diff_ops(Some(record), None)?,

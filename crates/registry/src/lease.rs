@@ -44,7 +44,7 @@ impl LeaseKind {
         self == Self::Dhcp
     }
 
-    fn is_from_server(self) -> bool {
+    fn is_dhcp_lease_kind(self) -> bool {
         self != Self::Slaac
     }
 }
@@ -106,7 +106,7 @@ pub struct AddressLease {
 impl AddressLease {
     /// Returns how many of `length` seconds, counted from `obtained`, remain at the time `now`
     /// (seconds since 1970). If the clock has gone backwards, the result is still at most `length`.
-    pub fn remaining_secs_of(&self, length: u32, now: u64) -> u32 {
+    pub fn remaining_secs_of_lifetime(&self, length: u32, now: u64) -> u32 {
         if length == INFINITE_LEASE_SECS {
             return INFINITE_LEASE_SECS;
         }
@@ -118,7 +118,7 @@ impl AddressLease {
     }
 
     pub fn remaining_secs(&self, now: u64) -> u32 {
-        self.remaining_secs_of(self.seconds, now)
+        self.remaining_secs_of_lifetime(self.seconds, now)
     }
 
     pub fn is_expired(&self, now: u64) -> bool {
@@ -160,22 +160,22 @@ impl AttachmentDhcpRecord {
     ///
     /// A lease that has merely expired stays in the record, and so does not count as released.
     pub fn is_released(&self) -> bool {
-        let has_dhcp_lease = self.leases.iter().any(|lease| lease.kind.is_from_server());
+        let has_dhcp_lease = self.leases.iter().any(|lease| lease.kind.is_dhcp_lease_kind());
         !self.keep_renewed && !has_dhcp_lease
     }
 
     /// Returns whether a DHCP server must be contacted periodically. SLAAC needs no renewal,
     /// because the kernel follows router advertisements itself.
-    pub fn needs_renewal(&self) -> bool {
-        let requests_dhcp = self.requested_kinds.iter().any(|kind| kind.is_from_server());
+    pub fn needs_periodic_dhcp_renewal(&self) -> bool {
+        let requests_dhcp = self.requested_kinds.iter().any(|kind| kind.is_dhcp_lease_kind());
         requests_dhcp && !self.is_released()
     }
 
     /// Returns whether any address would be lost if its lease were not renewed.
-    pub fn can_expire(&self) -> bool {
+    pub fn has_finite_dhcp_lease(&self) -> bool {
         self.leases
             .iter()
-            .any(|lease| lease.kind.is_from_server() && lease.seconds != INFINITE_LEASE_SECS)
+            .any(|lease| lease.kind.is_dhcp_lease_kind() && lease.seconds != INFINITE_LEASE_SECS)
     }
 
     /// Returns whether the DHCP lease of `address` has expired, in which case the kernel has
@@ -184,7 +184,7 @@ impl AttachmentDhcpRecord {
         self.leases
             .iter()
             .filter(|lease| lease.address == *address)
-            .any(|lease| lease.kind.is_from_server() && lease.is_expired(now))
+            .any(|lease| lease.kind.is_dhcp_lease_kind() && lease.is_expired(now))
     }
 
     pub fn requests_ipv4(&self) -> bool {
@@ -206,7 +206,7 @@ impl AttachmentDhcpRecord {
 
 impl AttachmentRecord {
     /// Returns the MTU of the interface in the target, which a DHCP server may have lowered.
-    pub fn target_side_mtu(&self) -> u32 {
+    pub fn interface_mtu_capped_by_dhcp(&self) -> u32 {
         let leased_mtu = self.leasing.leases.iter().find_map(|lease| lease.mtu);
         leased_mtu.map_or(self.mtu, |mtu| mtu.min(self.mtu))
     }
@@ -240,10 +240,10 @@ mod tests {
             serde_json::from_value(json).unwrap()
         };
 
-        assert!(leasing("dhcp", true, false).needs_renewal());
-        assert!(leasing("dhcp6", false, true).needs_renewal());
-        assert!(!leasing("dhcp", false, false).needs_renewal());
-        assert!(!leasing("slaac", true, true).needs_renewal());
+        assert!(leasing("dhcp", true, false).needs_periodic_dhcp_renewal());
+        assert!(leasing("dhcp6", false, true).needs_periodic_dhcp_renewal());
+        assert!(!leasing("dhcp", false, false).needs_periodic_dhcp_renewal());
+        assert!(!leasing("slaac", true, true).needs_periodic_dhcp_renewal());
     }
 
     #[test]

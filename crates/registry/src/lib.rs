@@ -206,7 +206,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Returns whether any attachment on this host has `link` as its parent link.
-    pub fn link_is_used(&self, link: &IfName) -> Result<bool> {
+    pub fn is_link_used_by_attachment(&self, link: &IfName) -> Result<bool> {
         let request =
             RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(1);
         Ok(!self.kv.range(&request)?.kvs.is_empty())
@@ -216,11 +216,16 @@ impl<'a> Registry<'a> {
     /// `attachments_on_link`, this reads just the index, and not the records.
     pub fn attachment_ids_on_link(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
         let pairs = self.kv.get_prefix(&keys::link_users_prefix(self.host, link))?;
-        let owners = pairs.iter().filter_map(|pair| keys::parse_link_user(&pair.key));
+        let owners =
+            pairs.iter().filter_map(|pair| keys::parse_attachment_from_link_user_key(&pair.key));
         Ok(owners.collect())
     }
 
-    pub fn are_only_link_users(&self, owners: &[&AttachmentId], link: &IfName) -> Result<bool> {
+    pub fn is_link_used_only_by_given_attachments(
+        &self,
+        owners: &[&AttachmentId],
+        link: &IfName,
+    ) -> Result<bool> {
         // One more entry than there are `owners` is enough to show whether anybody else uses the
         // link.
         let limit = i64::try_from(owners.len() + 1).unwrap_or(i64::MAX);

@@ -87,7 +87,7 @@ impl RecordLifecycle {
     }
 
     #[must_use]
-    pub fn to_leaving(&self) -> Self {
+    pub fn with_removal_flag_set(&self) -> Self {
         Self { leaving: true, ..self.clone() }
     }
 
@@ -96,7 +96,7 @@ impl RecordLifecycle {
     ///
     /// The result is active, but has an empty boot ID, so that the object counts as created in an
     /// earlier boot.
-    pub fn state_before_restore(&self) -> Option<Self> {
+    pub fn lifecycle_before_recreation_began(&self) -> Option<Self> {
         (self.phase() == LifecyclePhase::Restoring)
             .then(|| Self { boot_id: String::new(), ..self.to_active() })
     }

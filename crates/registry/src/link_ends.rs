@@ -1,7 +1,7 @@
 //! The record fields for a veth pair between two targets, and for a NIC that has moved into a
 //! target.
 //!
-//! A veth pair has one record, which belongs to one end; `peer_view` turns it around. A moved NIC
+//! A veth pair has one record, which belongs to one end; `attachment_seen_from_veth_peer` turns it around. A moved NIC
 //! loses its addresses and routes, which `OriginalNicState` saves. Its old name also goes into its
 //! alias, after the owner mark, as in `netpipe:… was eth1`.
 
@@ -119,7 +119,7 @@ impl OriginalNicState {
 
 impl AttachmentRecord {
     /// For a veth pair between two targets, returns the attachment as seen from the peer's end.
-    pub fn peer_view(&self) -> Option<Self> {
+    pub fn attachment_seen_from_veth_peer(&self) -> Option<Self> {
         let peer = self.peer.as_ref()?;
         let this_end = VethPeerRecord {
             target: self.owner.target.clone(),
@@ -171,7 +171,7 @@ impl AttachmentRecord {
     }
 
     /// Returns the addresses of both ends, including leased addresses.
-    pub fn all_addresses(&self) -> impl Iterator<Item = &IpNetwork> {
+    pub fn addresses_of_both_link_ends(&self) -> impl Iterator<Item = &IpNetwork> {
         let peer_addresses = self.peer.iter().flat_map(|peer| &peer.addresses);
         let leased = self.leasing.addresses();
         self.addresses.iter().chain(leased).chain(peer_addresses)
@@ -179,7 +179,7 @@ impl AttachmentRecord {
 
     /// Returns the attachment's link as shown to users. For a veth pair between two targets, that
     /// is the peer's end.
-    pub fn link_label(&self) -> String {
+    pub fn link_name_for_display(&self) -> String {
         match (&self.peer, self.kind, &self.network) {
             (Some(peer), ..) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),
             (_, LinkKind::Routed, Some(network)) => format!("net:{network}"),

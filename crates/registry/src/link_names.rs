@@ -3,7 +3,7 @@
 //!
 //! A NIC can have alternative names, and `br0` with `--vlan 1` is plain `br0` if 1 is the bridge's
 //! default VLAN. Telling that takes facts from the kernel, so callers pass the links that they look
-//! up to `insert_link`.
+//! up to `insert_link_altnames_into_cache`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ struct CachedLinkAttributes {
 }
 
 impl LinkAltnameCache {
-    pub fn insert_link(&self, link: &Link) {
+    pub fn insert_link_altnames_into_cache(&self, link: &Link) {
         let Ok(name) = link.name.parse::<IfName>() else {
             return;
         };
@@ -123,11 +123,14 @@ impl LinkAltnameCache {
     pub(super) fn link_address_spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
         let mut spaces = Vec::new();
         for name in self.name_and_altnames(&segment.link) {
-            let link_space = NetworkName::default_for_link(&name, segment.vlan);
+            let link_space = NetworkName::default_network_name_for_link(&name, segment.vlan);
             spaces.extend([link_space.with_host_suffix(host), link_space]);
             if segment.vlan.is_none() {
-                spaces.push(NetworkName::for_host_addresses(&name));
-                spaces.push(NetworkName::default_for_link(&name, self.default_pvid(&segment.link)));
+                spaces.push(NetworkName::address_space_name_for_host_ips(&name));
+                spaces.push(NetworkName::default_network_name_for_link(
+                    &name,
+                    self.default_pvid(&segment.link),
+                ));
             }
         }
         spaces

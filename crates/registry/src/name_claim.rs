@@ -35,14 +35,14 @@ struct NameAdoptionRecord {
 
 impl AttachmentRecord {
     /// Returns the names that DNS resolves to this attachment.
-    pub fn answered_dns_names(&self) -> BTreeSet<String> {
+    pub fn dns_names_except_withheld(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
         names.retain(|name| !self.withheld_names.contains(name));
         names
     }
 
     /// Returns the names for which this attachment's host needs a claim.
-    pub fn names_to_claim(&self) -> BTreeSet<String> {
+    pub fn stateful_dns_names_to_claim(&self) -> BTreeSet<String> {
         if self.backend.is_some() {
             return BTreeSet::new();
         }
@@ -50,7 +50,7 @@ impl AttachmentRecord {
             return BTreeSet::new();
         };
 
-        let mut names = self.answered_dns_names();
+        let mut names = self.dns_names_except_withheld();
         names.retain(|name| {
             Some(name.as_str()) != self.short_container_id() || !container.id.starts_with(name)
         });
@@ -59,7 +59,7 @@ impl AttachmentRecord {
 
     /// Returns whether the container has volumes for which its host makes no claim, as with
     /// release 0.6.0.
-    pub fn has_unclaimed_volumes(&self) -> bool {
+    pub fn has_volumes_but_claims_no_dns_name(&self) -> bool {
         let has_volume = self.compose.iter().any(|compose| compose.has_volume);
         has_volume && self.stateful.is_none() && self.backend.is_none()
     }
@@ -67,21 +67,26 @@ impl AttachmentRecord {
 
 impl Registry<'_> {
     /// Returns the claims of all hosts in `network`, the earliest first.
-    pub fn list_name_claims(&self, network: &NetworkName) -> Result<Vec<NameClaimRecord>> {
-        let mut pairs = self.kv.get_prefix(&keys::all_name_claims_prefix())?;
-        pairs.retain(|pair| keys::parse_name_claim_network(&pair.key).as_ref() == Some(network));
+    pub fn list_dns_name_claims_in_network(
+        &self,
+        network: &NetworkName,
+    ) -> Result<Vec<NameClaimRecord>> {
+        let mut pairs = self.kv.get_prefix(&keys::all_dns_name_claims_key_prefix())?;
+        pairs.retain(|pair| {
+            keys::parse_network_from_dns_claim_key(&pair.key).as_ref() == Some(network)
+        });
         pairs.sort_by_key(|pair| pair.create_revision);
         pairs.iter().map(|pair| decode(&pair.key, &pair.value)).collect()
     }
 
-    pub fn list_own_name_claims(&self) -> Result<Vec<NameClaimRecord>> {
-        let pairs = self.kv.get_prefix(&keys::host_name_claims_prefix(self.host))?;
+    pub fn list_dns_name_claims_of_this_host(&self) -> Result<Vec<NameClaimRecord>> {
+        let pairs = self.kv.get_prefix(&keys::one_host_dns_name_claims_prefix(self.host))?;
         Ok(pairs.iter().filter_map(|pair| decode(&pair.key, &pair.value).ok()).collect())
     }
 
     /// Edits the containers of this host's claims to `names`, and creates or deletes the claims as
     /// needed. New claims share one transaction, so that two hosts cannot each win some of them.
-    pub fn edit_name_claims(
+    pub fn update_dns_name_claims_in_store(
         &self,
         network: &NetworkName,
         names: &[String],
@@ -89,10 +94,10 @@ impl Registry<'_> {
     ) -> Result<()> {
         names
             .chunks(MAX_TXN_OPS / 2)
-            .try_for_each(|batch| self.edit_name_claim_batch(network, batch, &edit))
+            .try_for_each(|batch| self.update_dns_name_claims_in_one_txn(network, batch, &edit))
     }
 
-    fn edit_name_claim_batch(
+    fn update_dns_name_claims_in_one_txn(
         &self,
         network: &NetworkName,
         names: &[String],
@@ -101,7 +106,7 @@ impl Registry<'_> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let mut txn = Txn::default();
             for name in names {
-                let key = keys::name_claim_key(self.host, network, name);
+                let key = keys::dns_name_claim_key(self.host, network, name);
                 let stored = self.kv.get(&key)?;
                 let before = match &stored {
                     Some(pair) => decode::<NameClaimRecord>(&key, &pair.value)?.containers,
@@ -115,7 +120,7 @@ impl Registry<'_> {
 
                 txn.compares.push(match stored {
                     Some(pair) => Compare::value_equals(key.clone(), pair.value),
-                    None => Compare::key_missing(key.clone()),
+                    None => Compare::key_missing_txn_guard(key.clone()),
                 });
                 let claim = NameClaimRecord {
                     version: RECORD_VERSION,
@@ -139,16 +144,24 @@ impl Registry<'_> {
     }
 
     /// Returns whether this host has claimed the names of the stopped containers of `engine`.
-    pub fn has_adopted_names(&self, engine: &str, fabric: Option<HexBytes32>) -> Result<bool> {
-        let stored = self.kv.get(&keys::name_adoption_key(self.host, engine))?;
+    pub fn has_claimed_stopped_container_names(
+        &self,
+        engine: &str,
+        fabric: Option<HexBytes32>,
+    ) -> Result<bool> {
+        let stored = self.kv.get(&keys::dns_names_adopted_marker_key(self.host, engine))?;
         let note = stored.and_then(|pair| decode(&pair.key, &pair.value).ok());
         Ok(note.is_some_and(|note: NameAdoptionRecord| note.fabric == fabric))
     }
 
-    pub fn note_adopted_names(&self, engine: &str, fabric: Option<HexBytes32>) -> Result<()> {
+    pub fn record_stopped_container_names_claimed(
+        &self,
+        engine: &str,
+        fabric: Option<HexBytes32>,
+    ) -> Result<()> {
         let note = encode(&NameAdoptionRecord { version: RECORD_VERSION, fabric })?;
         let mut txn = Txn::default();
-        let key = keys::name_adoption_key(self.host, engine);
+        let key = keys::dns_names_adopted_marker_key(self.host, engine);
         txn.success.push(Op::put(key, note));
         self.kv.txn(&txn)?;
         Ok(())
@@ -177,8 +190,8 @@ mod tests {
                 *containers = ids.iter().map(|id| parse(id).unwrap()).collect();
             };
             let registry = Registry::new(&kv, host);
-            registry.edit_name_claims(network, &["db".into()], edit).unwrap();
-            let claims = registry.list_name_claims(&shop).unwrap();
+            registry.update_dns_name_claims_in_store(network, &["db".into()], edit).unwrap();
+            let claims = registry.list_dns_name_claims_in_network(&shop).unwrap();
             Vec::from_iter(claims.into_iter().map(|claim| claim.host)).join(" ")
         };
 
@@ -188,6 +201,6 @@ mod tests {
         assert_eq!(set("h2", &shop, &["b", "d"]), "h2 h1");
         assert_eq!(set("h2", &shop, &[]), "h1");
         // Release 0.6.0 reads the same prefix in this way.
-        assert_eq!(Registry::new(&kv, "h1").list_veth_owners().unwrap(), []);
+        assert_eq!(Registry::new(&kv, "h1").list_veth_pair_attachment_ids().unwrap(), []);
     }
 }

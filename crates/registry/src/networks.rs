@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use ipnetwork::IpNetwork;
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord, decode, encode};
 use crate::release::attachment_address_keys;
 use crate::reservation::VersionedAddressRecord;
@@ -61,10 +61,10 @@ fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
 
 pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
     let has_no_addresses = |name: &&NetworkName| {
-        let address_prefix = keys::network_addresses_prefix(name);
+        let address_prefix = keys::network_addresses_key_prefix(name);
         // A comparison with a range end applies to every key in the range, so this one holds if no
         // key has the prefix.
-        Compare::key_missing(address_prefix.clone())
+        Compare::key_missing_txn_guard(address_prefix.clone())
             .with_range_end(netpipe_store::prefix_range_end(&address_prefix))
     };
     let deletes = names.iter().map(|name| Op::delete(keys::network_key(name)));
@@ -79,17 +79,17 @@ impl Registry<'_> {
         &self,
         network: Option<&NetworkName>,
     ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
-        self.used_address_results(network)?.into_iter().collect()
+        self.list_used_addresses_with_decode_errors(network)?.into_iter().collect()
     }
 
     /// Returns the addresses in use like [`Registry::used_addresses`], but with a separate error
     /// for each unreadable record.
-    pub fn used_address_results(
+    pub fn list_used_addresses_with_decode_errors(
         &self,
         network: Option<&NetworkName>,
     ) -> Result<Vec<Result<(NetworkName, IpAddr, AddressRecord)>>> {
         let prefix =
-            network.map_or_else(keys::all_addresses_prefix, keys::network_addresses_prefix);
+            network.map_or_else(keys::all_addresses_prefix, keys::network_addresses_key_prefix);
         let mut addresses = Vec::new();
         for pair in self.kv.get_prefix(&prefix)? {
             // Skip the keys that are not addresses. Services, for example, are stored under the
@@ -109,26 +109,31 @@ impl Registry<'_> {
     }
 
     /// Returns whether the store has `ip` for this attachment alone, even if its record lacks `ip`.
-    pub fn owns_address(&self, record: &AttachmentRecord, ip: IpAddr) -> Result<bool> {
+    pub fn is_attachment_sole_owner_of_ip(
+        &self,
+        record: &AttachmentRecord,
+        ip: IpAddr,
+    ) -> Result<bool> {
         let Some(network) = &record.network else {
             return Ok(false);
         };
-        Ok(self.address_record(network, ip)? == Some(AddressRecord::new_owned_by(&record.owner)))
+        Ok(self.address_record(network, ip)?
+            == Some(AddressRecord::new_address_record_for_owner(&record.owner)))
     }
 
     /// Makes the network's members, on all hosts, the owners of those of their former addresses in
     /// `subnets` that are free. `gc` frees an address whose owner never takes it back.
-    pub fn reserve_former_addresses(
+    pub fn reassign_free_ips_to_former_owners(
         &self,
         name: &NetworkName,
         subnets: &[IpNetwork],
     ) -> Result<()> {
-        for member in self.list_members_with_address(name)? {
-            let value = encode(&AddressRecord::new_owned_by(&member.owner))?;
+        for member in self.list_attachments_with_ip_in_network(name)? {
+            let value = encode(&AddressRecord::new_address_record_for_owner(&member.owner))?;
             for ip in member.inherited.iter().flat_map(|inherited| &inherited.former_ips) {
                 if subnets.iter().any(|subnet| subnet.contains(*ip)) {
                     let key = keys::address_key(name, *ip);
-                    let txn = Txn::when([Compare::key_missing(key.clone())]);
+                    let txn = Txn::when([Compare::key_missing_txn_guard(key.clone())]);
                     self.commit_txn(&txn.then([Op::put(key, value.clone())]), DiskSyncMode::Later)?;
                 }
             }
@@ -141,7 +146,7 @@ impl Registry<'_> {
     ///
     /// As an exception, `netpipe ip reserve` may reserve an address that a host has on one of its
     /// links, since such a reservation merely keeps containers away.
-    pub fn add_reservation(
+    pub fn reserve_address_if_free(
         &self,
         network: &NetworkName,
         ip: IpAddr,
@@ -150,14 +155,14 @@ impl Registry<'_> {
         let record = AddressRecord::new_reservation(note.map(Into::into));
         let key = keys::address_key(network, ip);
 
-        let mut spaces = self.sibling_address_spaces(network)?;
+        let mut spaces = self.other_address_spaces_on_same_segment(network)?;
         // A reservation from `netpipe ip reserve` may overlap with an address of a host's link, so
         // the spaces of those addresses are not checked.
-        if record.is_manual_reservation() {
-            spaces.retain(|space| !space.is_for_host_addresses());
+        if record.is_unused_manual_reservation() {
+            spaces.retain(|space| !space.is_address_space_of_host_ips());
         }
-        let mut guards = self.build_absence_guards(&spaces, &[ip], MAX_TXN_OPS)?;
-        guards.push(Compare::key_missing(key.clone()));
+        let mut guards = self.build_ips_unused_txn_guards(&spaces, &[ip], MAX_TXN_OPS)?;
+        guards.push(Compare::key_missing_txn_guard(key.clone()));
 
         let txn = Txn::when(guards).then([Op::put(key, encode(&record)?)]);
         self.commit_txn(&txn, disk_sync_for_reservation_note(note))
@@ -195,9 +200,10 @@ impl Registry<'_> {
         ip: IpAddr,
         change: impl Fn(&str) -> Option<String>,
     ) -> Result<()> {
-        let would_change_note = |record: &AddressRecord| changed_note(record, &change).is_some();
+        let would_change_note =
+            |record: &AddressRecord| edited_note_if_different(record, &change).is_some();
         let set_note = |stored: VersionedAddressRecord| {
-            let note = changed_note(&stored.record, &change);
+            let note = edited_note_if_different(&stored.record, &change);
             stored.into_set_note_op(note)
         };
 
@@ -208,7 +214,7 @@ impl Registry<'_> {
 
     /// Frees a reserved address if its note equals `note` and no attachment is using it. Returns
     /// whether the address was freed.
-    pub fn free_reservation_with_note(
+    pub fn free_unused_reservation_if_note_matches(
         &self,
         network: &NetworkName,
         ip: IpAddr,
@@ -284,7 +290,7 @@ fn is_unused_reservation_with_note(record: &AddressRecord, note: &str) -> bool {
     record.owner.is_none() && record.note.as_deref() == Some(note)
 }
 
-fn changed_note(
+fn edited_note_if_different(
     record: &AddressRecord,
     change: &impl Fn(&str) -> Option<String>,
 ) -> Option<String> {
@@ -304,7 +310,7 @@ impl Registry<'_> {
     }
 
     pub fn network_records(&self) -> Result<Vec<(NetworkName, NetworkRecord)>> {
-        self.network_record_results()?
+        self.list_networks_with_decode_errors()?
             .into_iter()
             .map(|(name, record)| Ok((name, record?)))
             .collect()
@@ -312,7 +318,9 @@ impl Registry<'_> {
 
     /// Returns all networks, with a separate error for each unreadable record, because another host
     /// may run a newer netpipe.
-    pub fn network_record_results(&self) -> Result<Vec<(NetworkName, Result<NetworkRecord>)>> {
+    pub fn list_networks_with_decode_errors(
+        &self,
+    ) -> Result<Vec<(NetworkName, Result<NetworkRecord>)>> {
         Ok(self.decode_networks(&self.kv.get_prefix(&keys::networks_prefix())?))
     }
 
@@ -346,7 +354,9 @@ impl Registry<'_> {
     }
 
     /// Returns the readable networks, and the store revision at which they were read.
-    pub fn networks_with_revision(&self) -> Result<(Revision, Vec<(NetworkName, NetworkRecord)>)> {
+    pub fn list_networks_with_store_revision(
+        &self,
+    ) -> Result<(Revision, Vec<(NetworkName, NetworkRecord)>)> {
         let response = self.kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
         let networks = self
             .decode_networks(&response.kvs)
@@ -358,7 +368,7 @@ impl Registry<'_> {
 
     /// Writes networks and, if given, the used tenant numbers. Does nothing if any network or the
     /// numbers were written after the revision `since`. Returns whether the write happened.
-    pub fn put_networks(
+    pub fn put_networks_if_unchanged_since(
         &self,
         networks: &[(NetworkName, NetworkRecord)],
         numbers: Option<&TakenTenantNumbers>,
@@ -389,7 +399,7 @@ impl Registry<'_> {
 
     /// Checks that every address in use in the network lies in one of the subnets of `spec`, except
     /// for addresses that are about to be `released`.
-    pub fn require_addresses_in_subnets(
+    pub fn require_used_addresses_in_subnets(
         &self,
         name: &NetworkName,
         spec: &NetworkSpec,
@@ -427,10 +437,10 @@ impl Registry<'_> {
         after: &NetworkRecord,
     ) -> Result<()> {
         let released_ips = [];
-        self.require_addresses_in_subnets(name, &after.spec, &released_ips)?;
+        self.require_used_addresses_in_subnets(name, &after.spec, &released_ips)?;
 
         let key = keys::network_key(name);
-        let guard = RecordGuard::new(key.clone(), before)?;
+        let guard = RecordUnchangedCondition::new(key.clone(), before)?;
         let txn = Txn::unconditional([Op::put(key, encode(after)?)]);
         if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
             return Err(concurrent_change_error());
@@ -445,7 +455,7 @@ impl Registry<'_> {
         name: &NetworkName,
         before: &NetworkRecord,
     ) -> Result<bool> {
-        let guard = RecordGuard::new(keys::network_key(name), before)?;
+        let guard = RecordUnchangedCondition::new(keys::network_key(name), before)?;
         self.commit_if_unchanged(&[guard], build_network_delete_txn(&[name]), DiskSyncMode::Now)
     }
 
@@ -473,7 +483,7 @@ impl Registry<'_> {
                      were deleted",
                     command!("netpipe ip list", name)
                 ));
-                return Err(self.add_offline_host_hints(name, error));
+                return Err(self.add_offline_host_del_hints_to_error(name, error));
             }
         }
         Ok(())

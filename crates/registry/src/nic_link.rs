@@ -82,7 +82,7 @@ pub struct HostShim {
 }
 
 impl HostShim {
-    pub fn matches_link_alias(&self, link: &Link) -> bool {
+    pub fn is_link_marked_as_host_shim(&self, link: &Link) -> bool {
         link.alias.as_deref() == Some(&self.mark)
     }
 

@@ -38,9 +38,14 @@ pub fn reject_outdated_agents(kv: &dyn Kv) -> Result<()> {
 }
 
 /// Fails if a host's agent could not read the network records of `version`, which `feature` needs.
-pub fn require_agents_to_read(kv: &dyn Kv, version: u32, feature: &str) -> Result<()> {
+pub fn require_agents_support_record_version(
+    kv: &dyn Kv,
+    version: u32,
+    feature: &str,
+) -> Result<()> {
     let agents = list_running_agents(kv)?;
-    let mut unable = agents.iter().filter(|(_, agent)| !agent.reads_network_version(version));
+    let mut unable =
+        agents.iter().filter(|(_, agent)| !agent.can_agent_read_network_record_version(version));
     match unable.next() {
         Some((host, _)) => Err(Error::conflict(format!(
             "host `{}` runs a release of netpipe without {feature}",

@@ -5,7 +5,7 @@
 //! counts the used addresses, guesses that the next one is free, and looks that one up. A gap
 //! further down may therefore stay unused.
 //!
-//! `AddressPool::find_free_addresses` reads as little of the store as it can:
+//! `AddressPool::choose_one_free_ip_per_subnet` reads as little of the store as it can:
 //!
 //! 1. It reads each small address space in full.
 //! 2. It reads a large space only within the subnet, if few of its addresses are there.
@@ -80,7 +80,7 @@ struct UnreadSpace<'a> {
 }
 
 impl KnownUsedAddresses<'_> {
-    fn unread_count(&self) -> usize {
+    fn count_used_addresses_not_yet_read(&self) -> usize {
         let count: i64 = self.unread_spaces.iter().map(|space| space.address_count).sum();
         usize::try_from(count).unwrap_or(0)
     }
@@ -101,12 +101,12 @@ impl<'a> AddressPool<'a> {
     ///
     /// # Errors
     /// A usage error if the network has no subnet, and a conflict if a subnet is full.
-    pub fn find_free_addresses(
+    pub fn choose_one_free_ip_per_subnet(
         &self,
         registry: &Registry<'_>,
         lost_races: u32,
     ) -> Result<Vec<IpNetwork>> {
-        self.search_each_subnet(registry, |subnet, used_in_network| {
+        self.run_free_ip_search_in_each_subnet(registry, |subnet, used_in_network| {
             self.find_free_in_subnet(registry, subnet, used_in_network, lost_races)
         })
     }
@@ -115,20 +115,20 @@ impl<'a> AddressPool<'a> {
     /// all used addresses, so it leaves no gap.
     ///
     /// # Errors
-    /// Those of [`Self::find_free_addresses`].
+    /// Those of [`Self::choose_one_free_ip_per_subnet`].
     pub fn list_free_addresses(
         &self,
         registry: &Registry<'_>,
         limit: usize,
     ) -> Result<Vec<Vec<IpNetwork>>> {
-        self.search_each_subnet(registry, |subnet, used_in_network| {
+        self.run_free_ip_search_in_each_subnet(registry, |subnet, used_in_network| {
             let free = self.list_first_free(registry, subnet, used_in_network, limit)?;
             Ok((!free.is_empty()).then_some(free))
         })
     }
 
     /// Returns what `search` finds in each subnet. It returns `None` for a full one.
-    fn search_each_subnet<T>(
+    fn run_free_ip_search_in_each_subnet<T>(
         &self,
         registry: &Registry<'_>,
         search: impl Fn(IpNetwork, &KnownUsedAddresses<'a>) -> Result<Option<T>>,
@@ -146,10 +146,10 @@ impl<'a> AddressPool<'a> {
         known_used.ips.extend(self.used.iter().chain(&network.gateways));
         known_used.ips.extend(&network.default_route_via);
         for space in self.sibling_spaces.iter().chain([self.name]) {
-            self.read_used_addresses(
+            self.read_used_ips_unless_too_many(
                 registry,
                 space,
-                &keys::network_addresses_prefix(space),
+                &keys::network_addresses_key_prefix(space),
                 &mut known_used,
             )?;
         }
@@ -161,7 +161,7 @@ impl<'a> AddressPool<'a> {
                     "subnet {subnet} of network `{name}` has no free address"
                 ))
                 .with_hint(format!("see `{}`, or add a subnet", command!("netpipe ip list", name)));
-                return Err(registry.add_offline_host_hints(name, error));
+                return Err(registry.add_offline_host_del_hints_to_error(name, error));
             };
             chosen.push(free);
         }
@@ -175,7 +175,8 @@ impl<'a> AddressPool<'a> {
         used_in_network: &KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let used_in_subnet = self.read_large_spaces_in_subnet(registry, subnet, used_in_network)?;
+        let used_in_subnet =
+            self.read_skipped_used_ips_within_subnet(registry, subnet, used_in_network)?;
 
         // `find_free_by_sampling` searches from the bottom of the subnet, so it is of no use if the
         // highest free address is wanted.
@@ -197,7 +198,7 @@ impl<'a> AddressPool<'a> {
     /// Tries again to read each address space that was too large, this time only within `subnet`,
     /// where it may have few addresses. Returns `used_in_network` with the addresses that could now
     /// be read.
-    fn read_large_spaces_in_subnet(
+    fn read_skipped_used_ips_within_subnet(
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
@@ -206,8 +207,8 @@ impl<'a> AddressPool<'a> {
         let mut used_in_subnet =
             KnownUsedAddresses { ips: used_in_network.ips.clone(), unread_spaces: Vec::new() };
         for space in &used_in_network.unread_spaces {
-            let prefix = keys::subnet_addresses_prefix(space.name, subnet);
-            self.read_used_addresses(registry, space.name, &prefix, &mut used_in_subnet)?;
+            let prefix = keys::subnet_addresses_key_prefix(space.name, subnet);
+            self.read_used_ips_unless_too_many(registry, space.name, &prefix, &mut used_in_subnet)?;
         }
         Ok(used_in_subnet)
     }
@@ -224,12 +225,12 @@ impl<'a> AddressPool<'a> {
         let mut unread_ips = HashSet::new();
         for space in &known_used.unread_spaces {
             let request =
-                self.build_range_request(&keys::subnet_addresses_prefix(space.name, subnet));
+                self.build_range_request(&keys::subnet_addresses_key_prefix(space.name, subnet));
             unread_ips.extend(self.addresses_used_by_others(&registry.kv.range(&request)?.kvs));
         }
 
         let candidates = self
-            .free_candidates(subnet, known_used)
+            .assignable_ips_not_known_as_used(subnet, known_used)
             .filter(|address| !unread_ips.contains(&address.ip()));
         Ok(if self.from_top {
             candidates.rev().take(limit).collect()
@@ -240,7 +241,7 @@ impl<'a> AddressPool<'a> {
 
     /// Adds the used addresses under `prefix` to `known_used`. If there are too many, only records
     /// the address space as unread.
-    fn read_used_addresses(
+    fn read_used_ips_unless_too_many(
         &self,
         registry: &Registry<'_>,
         space: &'a NetworkName,
@@ -276,13 +277,13 @@ impl<'a> AddressPool<'a> {
     fn addresses_used_by_others(&self, pairs: &[KeyValue]) -> Vec<IpAddr> {
         pairs
             .iter()
-            .filter(|pair| !self.is_reusable(pair))
+            .filter(|pair| !self.is_ip_reusable_by_same_attachment(pair))
             .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
             .map(|(_, ip)| ip)
             .collect()
     }
 
-    fn is_reusable(&self, pair: &KeyValue) -> bool {
+    fn is_ip_reusable_by_same_attachment(&self, pair: &KeyValue) -> bool {
         let Some(owner) = self.reusing_owner else {
             return false;
         };
@@ -306,41 +307,50 @@ impl<'a> AddressPool<'a> {
         // The unread spaces hold N addresses, so at most N of the first 2N candidates are taken.
         // Unless the subnet has fewer candidates than that, a random one is free at least half of
         // the time.
-        let unread_count = known_used.unread_count();
-        let candidates: Vec<_> =
-            self.free_candidates(subnet, known_used).take(2 * unread_count).collect();
+        let unread_count = known_used.count_used_addresses_not_yet_read();
+        let candidates: Vec<_> = self
+            .assignable_ips_not_known_as_used(subnet, known_used)
+            .take(2 * unread_count)
+            .collect();
 
         // First try the good guesses. After a lost race, candidate N + 1 is left out, because
         // competing hosts would make the same guess.
-        let mut likely_free = self.addresses_of_reusing_owner(registry)?;
+        let mut likely_free = self.current_ips_of_requesting_attachment(registry)?;
         likely_free.retain(|address| candidates.contains(address));
         if lost_races == 0
             && let Some(likely_lowest) = candidates.get(unread_count)
         {
             likely_free.push(*likely_lowest);
         }
-        if let Some(free) = self.look_up_first_free(registry, &likely_free, known_used)? {
+        if let Some(free) =
+            self.find_first_candidate_free_in_store(registry, &likely_free, known_used)?
+        {
             return Ok(Some(free));
         }
 
         for _ in 0..MAX_LOOKUP_ROUNDS {
             let sample: Vec<_> =
                 (0..LOOKUPS_PER_ROUND).filter_map(|_| pick_at_random(&candidates)).collect();
-            if let Some(free) = self.look_up_first_free(registry, &sample, known_used)? {
+            if let Some(free) =
+                self.find_first_candidate_free_in_store(registry, &sample, known_used)?
+            {
                 return Ok(Some(free));
             }
         }
         Ok(None)
     }
 
-    fn addresses_of_reusing_owner(&self, registry: &Registry<'_>) -> Result<Vec<IpNetwork>> {
+    fn current_ips_of_requesting_attachment(
+        &self,
+        registry: &Registry<'_>,
+    ) -> Result<Vec<IpNetwork>> {
         let Some(owner) = self.reusing_owner else {
             return Ok(Vec::new());
         };
         Ok(registry.attachment(owner)?.map_or_default(|record| record.addresses))
     }
 
-    fn look_up_first_free(
+    fn find_first_candidate_free_in_store(
         &self,
         registry: &Registry<'_>,
         addresses: &[IpNetwork],
@@ -356,7 +366,7 @@ impl<'a> AddressPool<'a> {
 
     /// Returns the assignable addresses of a subnet that are neither excluded nor known to be in
     /// use, in the order of `allocatable_addresses`.
-    fn free_candidates(
+    fn assignable_ips_not_known_as_used(
         &self,
         subnet: IpNetwork,
         known_used: &KnownUsedAddresses<'_>,
@@ -480,7 +490,7 @@ mod tests {
             reusing_owner: None,
             from_top: false,
         };
-        Ok(pool.find_free_addresses(&Registry::new(&kv, "h"), 0)?[0].ip())
+        Ok(pool.choose_one_free_ip_per_subnet(&Registry::new(&kv, "h"), 0)?[0].ip())
     }
 
     #[test]
@@ -512,8 +522,8 @@ mod tests {
             ("fd00::/64", "fd00:"),
             ("2001:db8:1:20::/60", "2001:db8:1:"),
         ] {
-            let prefix = keys::subnet_addresses_prefix(&lab, subnet.parse().unwrap());
-            assert_eq!(prefix, [keys::network_addresses_prefix(&lab), suffix.into()].concat());
+            let prefix = keys::subnet_addresses_key_prefix(&lab, subnet.parse().unwrap());
+            assert_eq!(prefix, [keys::network_addresses_key_prefix(&lab), suffix.into()].concat());
         }
     }
 

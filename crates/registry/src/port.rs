@@ -91,7 +91,7 @@ impl KeyedRecord for NicPortRecord {
             ..HostLinkId::new(&self.host, HostLinkKind::Port, &self.nic)
         };
         let addresses = self.moved.iter().flat_map(|moved| &moved.addresses);
-        link_id.to_host_addresses(addresses.map(|address| address.ip))
+        link_id.pair_ips_with_owning_link(addresses.map(|address| address.ip))
     }
 }
 

@@ -56,7 +56,7 @@ pub enum AttachmentFilter<'a> {
 
 impl AttachmentFilter<'_> {
     /// Returns whether the decoded `record` has this property. Unlike the search for
-    /// `json_search_text`, this test is exact.
+    /// `json_substring_for_prefiltering`, this test is exact.
     pub fn matches(self, record: &AttachmentRecord) -> bool {
         // A record can know its container by two IDs: the one that netpipe looked up in the engine,
         // and the one that the engine's network uses.
@@ -92,7 +92,7 @@ impl AttachmentFilter<'_> {
 
     /// Returns a substring that the JSON of every matching record contains. Records that do not
     /// match may contain it too.
-    fn json_search_text(self) -> Cow<'static, str> {
+    fn json_substring_for_prefiltering(self) -> Cow<'static, str> {
         match self {
             Self::Services => "\"backend\":{".into(),
             Self::Listing => "\"listing\":{".into(),
@@ -120,7 +120,7 @@ impl AttachmentFilter<'_> {
 
     /// Decodes an attachment's record, and returns it if it is readable and matches this filter.
     pub fn decode_if_matches(self, key: &[u8], value: &[u8]) -> Option<AttachmentRecord> {
-        if !raw_json_contains(value, &self.json_search_text()) {
+        if !raw_json_contains(value, &self.json_substring_for_prefiltering()) {
             return None;
         }
         decode_attachment(key, value).ok().filter(|record| self.matches(record))
@@ -150,14 +150,14 @@ fn raw_json_contains(value: &[u8], search_text: &str) -> bool {
 
 /// Returns whether an attachment's raw JSON may describe a service backend. This rules out most
 /// attachments without decoding them.
-pub fn may_be_service_backend(value: &[u8]) -> bool {
-    raw_json_contains(value, &AttachmentFilter::Services.json_search_text())
+pub fn raw_json_may_be_service_backend(value: &[u8]) -> bool {
+    raw_json_contains(value, &AttachmentFilter::Services.json_substring_for_prefiltering())
 }
 
 /// Returns whether an attachment's raw JSON may have a discovery listing. This rules out most
 /// attachments without decoding them.
-pub fn may_have_discovery_listing(value: &[u8]) -> bool {
-    raw_json_contains(value, &AttachmentFilter::Listing.json_search_text())
+pub fn raw_json_may_have_discovery_listing(value: &[u8]) -> bool {
+    raw_json_contains(value, &AttachmentFilter::Listing.json_substring_for_prefiltering())
 }
 
 const NO_LIMIT: usize = usize::MAX;
@@ -193,11 +193,12 @@ impl Registry<'_> {
     ) -> Result<Vec<AttachmentRecord>> {
         let accepts =
             |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
-        if let Some(records) = self.attachments_of_snapshot()? {
+        if let Some(records) = self.host_attachments_from_read_cache()? {
             return Ok(records.iter().filter(|record| accepts(record)).cloned().collect());
         }
 
-        let search_texts = Vec::from_iter(filters.iter().map(|filter| filter.json_search_text()));
+        let search_texts =
+            Vec::from_iter(filters.iter().map(|filter| filter.json_substring_for_prefiltering()));
         let may_match = |pair: &KeyValue| {
             search_texts.iter().any(|search_text| raw_json_contains(&pair.value, search_text))
         };
@@ -211,11 +212,11 @@ impl Registry<'_> {
     /// Returns whether any of this host's attachments matches `filter`. The search stops at the
     /// first match.
     pub fn has_matching_attachment(&self, filter: AttachmentFilter<'_>) -> Result<bool> {
-        if let Some(records) = self.attachments_of_snapshot()? {
+        if let Some(records) = self.host_attachments_from_read_cache()? {
             return Ok(records.iter().any(|record| filter.matches(record)));
         }
 
-        let search_text = filter.json_search_text();
+        let search_text = filter.json_substring_for_prefiltering();
         let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &search_text);
         let first = self.search_attachments(&AttachmentSearch {
             may_match: &may_match,
@@ -234,7 +235,9 @@ impl Registry<'_> {
     pub fn port_publishers_on_all_hosts(&self) -> Result<AttachmentList> {
         let filter = AttachmentFilter::PublishedPorts;
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
-        pairs.retain(|pair| raw_json_contains(&pair.value, &filter.json_search_text()));
+        pairs.retain(|pair| {
+            raw_json_contains(&pair.value, &filter.json_substring_for_prefiltering())
+        });
 
         let mut list = AttachmentList::from_key_values(&pairs);
         list.records.retain(|record| filter.matches(record) && !record.detaching);
@@ -246,7 +249,7 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// Fails if one of these attachments is unreadable.
-    pub fn list_members_with_address(
+    pub fn list_attachments_with_ip_in_network(
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
@@ -271,12 +274,12 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// Fails if a record that may belong to the network is unreadable.
-    pub fn list_members_on_all_hosts(
+    pub fn list_network_attachments_on_all_hosts(
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
         let filter = AttachmentFilter::Network(network);
-        let search_text = filter.json_search_text();
+        let search_text = filter.json_substring_for_prefiltering();
 
         let mut members = Vec::new();
         for pair in self.kv.get_prefix(&keys::all_attachments_prefix())? {
@@ -316,7 +319,7 @@ impl Registry<'_> {
     }
 
     /// Returns this host's readable attachments if there is a snapshot, which decodes them once.
-    fn attachments_of_snapshot(&self) -> Result<Option<Rc<Vec<AttachmentRecord>>>> {
+    fn host_attachments_from_read_cache(&self) -> Result<Option<Rc<Vec<AttachmentRecord>>>> {
         let decode = || self.decode_once("attachments", || Ok(self.attachments()?.records));
         self.has_snapshot().then(decode).transpose()
     }
@@ -379,7 +382,7 @@ impl Registry<'_> {
     /// Returns the addresses in `network` that are kept for stopped Docker containers on other
     /// hosts, each with its reservation note. Considers only `requested_ip` if given, and otherwise
     /// the containers called `name`.
-    pub fn remote_stopped_container_ips(
+    pub fn ips_kept_for_remote_stopped_containers(
         &self,
         network: &NetworkName,
         requested_ip: Option<IpAddr>,
@@ -387,7 +390,7 @@ impl Registry<'_> {
     ) -> Result<impl Iterator<Item = (IpAddr, String)>> {
         let pairs = match requested_ip {
             Some(ip) => Vec::from_iter(self.kv.get(&keys::address_key(network, ip))?),
-            None => self.read_addresses_mentioning(network, name)?,
+            None => self.read_address_records_containing_name(network, name)?,
         };
 
         // An address that is kept for a Docker container has a note that names the host and the
@@ -409,7 +412,7 @@ impl Registry<'_> {
 
     /// Returns the address records of `network` whose JSON contains `name`. An empty name matches
     /// none.
-    fn read_addresses_mentioning(
+    fn read_address_records_containing_name(
         &self,
         network: &NetworkName,
         name: &str,
@@ -419,7 +422,7 @@ impl Registry<'_> {
         }
 
         let search_text = escape_json(name);
-        let mut pairs = self.kv.get_prefix(&keys::network_addresses_prefix(network))?;
+        let mut pairs = self.kv.get_prefix(&keys::network_addresses_key_prefix(network))?;
         pairs.retain(|pair| raw_json_contains(&pair.value, &search_text));
         Ok(pairs)
     }

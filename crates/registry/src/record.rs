@@ -252,14 +252,17 @@ impl Serialize for NetworkRecord {
         }
 
         let version = self.version();
-        Serialize::serialize(&Versioned { version, record: &self.to_stored_carrier() }, out)
+        Serialize::serialize(
+            &Versioned { version, record: &self.with_vlan_carrier_in_legacy_format() },
+            out,
+        )
     }
 }
 
 impl<'de> Deserialize<'de> for NetworkRecord {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let mut record = Self::deserialize(input)?;
-        record.spec = record.spec.with_normalised_carrier();
+        record.spec = record.spec.with_normalised_fabric_or_trunk_option();
         Ok(record)
     }
 }
@@ -269,7 +272,7 @@ impl NetworkRecord {
     pub fn version(&self) -> u32 {
         if self.rate.is_some() {
             VERSION_WITH_RATE
-        } else if self.spec.outbound.is_some() && self.spec.is_tenant_segment() {
+        } else if self.spec.outbound.is_some() && self.spec.is_tenant_layer2_network() {
             VERSION_WITH_SEGMENT_LIST
         } else if !self.spec.default_route_via.is_empty() {
             VERSION_WITH_OWN_ROUTER
@@ -297,7 +300,7 @@ impl NetworkRecord {
 
     /// Returns whether CNI is among the network's users. A Docker network that takes addresses from
     /// the network may be a user too.
-    pub fn is_for_cni(&self) -> bool {
+    pub fn is_network_used_by_cni(&self) -> bool {
         self.users.iter().any(|user| user == Self::CNI_USER)
     }
 
@@ -306,7 +309,7 @@ impl NetworkRecord {
     ///
     /// A network that was added for one container engine is not mirrored. It is to be deleted when
     /// its last container leaves, and a mirror in another engine would prevent that.
-    pub fn is_mirrored_to_engines(&self) -> bool {
+    pub fn should_mirror_to_docker_and_podman(&self) -> bool {
         self.spec.has_link() && !self.spec.subnets.is_empty() && self.users.is_empty()
     }
 }

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use serde::de::DeserializeOwned;
 
 use crate::host::AgentRecord;
-use crate::query::may_have_discovery_listing;
+use crate::query::raw_json_may_have_discovery_listing;
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
-use crate::service::{ServiceId, ServiceRecord, may_be_service_backend};
+use crate::service::{ServiceId, ServiceRecord, raw_json_may_be_service_backend};
 use crate::{attachment_list, keys};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
@@ -64,7 +64,7 @@ impl<'a> RecordChange<'a> {
         before: Option<&'a [u8]>,
         now: Option<&'a [u8]>,
     ) -> Self {
-        // The raw values, with a decoder that does nothing. `with_record_type` adds a real decoder.
+        // The raw values, with a decoder that does nothing. `with_other_decoded_record_type` adds a real decoder.
         let untyped = RecordTransition::new(key, before, now, |_, _| Ok(()));
 
         if key.starts_with(&keys::one_host_attachments_prefix(own_host)) {
@@ -72,15 +72,15 @@ impl<'a> RecordChange<'a> {
         } else if key.starts_with(&keys::all_attachments_prefix()) {
             Self::OtherAttachment(RecordTransition::for_attachment(key, before, now))
         } else if let Some((network, ip)) = keys::parse_network_and_ip(key) {
-            Self::Address(network, ip, untyped.with_record_type())
+            Self::Address(network, ip, untyped.with_other_decoded_record_type())
         } else if let Some(name) = keys::parse_network_name(key) {
-            Self::Network(name, untyped.with_record_type())
+            Self::Network(name, untyped.with_other_decoded_record_type())
         } else if let Some(id) = keys::parse_tenant_and_service_name(key) {
-            Self::Service(id, untyped.with_record_type())
+            Self::Service(id, untyped.with_other_decoded_record_type())
         } else if let Some(host) = keys::parse_drained_host(key) {
             Self::Drain(host, untyped)
         } else if let Some(host) = keys::parse_agent_key_host(key) {
-            Self::Agent(host, untyped.with_record_type())
+            Self::Agent(host, untyped.with_other_decoded_record_type())
         } else if key == keys::fabric_ports_key() {
             Self::FabricPorts
         } else if key.starts_with(&keys::fabric_prefix()) {
@@ -107,7 +107,7 @@ impl<'a, T> RecordTransition<'a, T> {
         Self { before, now }
     }
 
-    fn with_record_type<U: DeserializeOwned>(&self) -> RecordTransition<'a, U> {
+    fn with_other_decoded_record_type<U: DeserializeOwned>(&self) -> RecordTransition<'a, U> {
         RecordTransition::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
 
@@ -126,7 +126,7 @@ impl<'a> RecordTransition<'a, AttachmentRecord> {
     /// Returns the record before and after the change, like [`Self::before_and_after`], but only
     /// where it is a service backend. Most other attachments are not decoded.
     pub fn backend_before_and_after(&self) -> [Option<&AttachmentRecord>; 2] {
-        [self.before.get_if_backend(), self.now.get_if_backend()]
+        [self.before.attachment_if_service_backend(), self.now.attachment_if_service_backend()]
     }
 }
 
@@ -143,8 +143,8 @@ impl<T> LazyRecord<'_, T> {
 }
 
 impl LazyRecord<'_, AttachmentRecord> {
-    pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
-        if !self.bytes.is_some_and(may_be_service_backend) {
+    pub fn attachment_if_service_backend(&self) -> Option<&AttachmentRecord> {
+        if !self.bytes.is_some_and(raw_json_may_be_service_backend) {
             return None;
         }
         self.get().filter(|record| record.backend.is_some())
@@ -152,8 +152,8 @@ impl LazyRecord<'_, AttachmentRecord> {
 
     /// Returns the attachment if it has a discovery listing. Most other attachments are not
     /// decoded.
-    pub fn get_if_has_listing(&self) -> Option<&AttachmentRecord> {
-        if !self.bytes.is_some_and(may_have_discovery_listing) {
+    pub fn attachment_if_listed_in_discovery(&self) -> Option<&AttachmentRecord> {
+        if !self.bytes.is_some_and(raw_json_may_have_discovery_listing) {
             return None;
         }
         self.get().filter(|record| record.listing.is_some())

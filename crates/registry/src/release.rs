@@ -24,7 +24,7 @@ const MAX_ADDRESSES_PER_TXN: usize = 62;
 
 const MAX_DELETION_OPS_PER_TXN: usize = 2 * MAX_ADDRESSES_PER_TXN;
 
-fn written_key(op: &Op) -> Option<&[u8]> {
+fn key_of_put_or_delete_op(op: &Op) -> Option<&[u8]> {
     match op {
         Op::Put(put) => Some(&put.key),
         Op::DeleteRange(delete) => Some(&delete.key),
@@ -36,7 +36,7 @@ fn written_key(op: &Op) -> Option<&[u8]> {
 /// replaces.
 pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
     let current_keys = attachment_address_spaces(record).into_iter().flat_map(|space| {
-        let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
+        let ips = record.addresses_of_both_link_ends().map(ipnetwork::IpNetwork::ip);
         ips.map(move |ip| keys::address_key(&space, ip))
     });
     let replaced_keys =
@@ -56,14 +56,14 @@ impl Registry<'_> {
     ) -> Result<Vec<AttachmentRecord>> {
         let mut marked = Vec::with_capacity(attachment_ids.len());
         for batch in attachment_ids.chunks(MAX_ADDRESSES_PER_TXN) {
-            marked.extend(self.mark_chunk_detaching(batch)?);
+            marked.extend(self.mark_attachment_batch_as_detaching(batch)?);
         }
         Ok(marked)
     }
 
     /// Marks one batch of attachments as detaching in a single transaction, and starts over if
     /// another process changes one of their records meanwhile.
-    fn mark_chunk_detaching(
+    fn mark_attachment_batch_as_detaching(
         &self,
         attachment_ids: &[&AttachmentId],
     ) -> Result<Vec<AttachmentRecord>> {
@@ -111,7 +111,7 @@ impl Registry<'_> {
             let is_last_batch = owned.len() <= MAX_ADDRESSES_PER_TXN;
             owned.truncate(MAX_ADDRESSES_PER_TXN);
 
-            let mut txn = self.build_free_owned_txn(record, &record.owner, owned)?;
+            let mut txn = self.build_txn_freeing_owned_addresses(record, &record.owner, owned)?;
             // The record is deleted together with the last of its addresses, so that after a crash
             // it still lists those that remain to be freed.
             if is_last_batch {
@@ -145,12 +145,15 @@ impl Registry<'_> {
             let record_keys = attachment_address_keys(record);
             let owned = record_keys.iter().filter_map(|key| entries.get(key));
             let owned = owned.filter(|entry| entry.record.has_owner(&record.owner));
-            let mut txn =
-                self.build_free_owned_txn(record, &record.owner, owned.cloned().collect())?;
+            let mut txn = self.build_txn_freeing_owned_addresses(
+                record,
+                &record.owner,
+                owned.cloned().collect(),
+            )?;
             txn.success.extend(self.build_delete_record_ops(record)?);
 
             // Rivals share an address's key, which a transaction may write only once.
-            let mut op_keys = txn.success.iter().filter_map(written_key);
+            let mut op_keys = txn.success.iter().filter_map(key_of_put_or_delete_op);
             let has_own_keys = op_keys.all(|key| written_keys.insert(key.to_vec()));
             let op_count = txn.success.len();
             match batches.last_mut() {
@@ -176,17 +179,18 @@ impl Registry<'_> {
 
     /// Builds the transaction that removes `owner` from the `owned` addresses, if they are unchanged.
     /// `last_user` is the record that has used them.
-    fn build_free_owned_txn(
+    fn build_txn_freeing_owned_addresses(
         &self,
         last_user: &AttachmentRecord,
         owner: &AttachmentId,
         owned: Vec<VersionedAddressRecord>,
     ) -> Result<Txn> {
-        let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
+        let mut txn =
+            Txn::when(owned.iter().map(VersionedAddressRecord::revision_unchanged_txn_guard));
         // For a tenant's addresses, the transaction may also note who had them last, because other
         // hosts may still associate them with that attachment.
         txn.success =
-            self.freed_address_put_ops(last_user, owned.iter().map(|entry| &entry.key))?;
+            self.build_freed_address_put_ops(last_user, owned.iter().map(|entry| &entry.key))?;
         for entry in owned {
             txn.success.push(entry.into_remove_owner_op(owner)?);
         }
@@ -208,9 +212,12 @@ impl Registry<'_> {
     ///
     /// Usually those are just the keys under its network's name. The record needs all keys while it
     /// replaces another record, or if its network is on another layer 2 segment than its link.
-    fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
+    fn address_keys_attachment_still_needs(
+        &self,
+        record: &AttachmentRecord,
+    ) -> Result<BTreeSet<Vec<u8>>> {
         let mut address_keys = attachment_address_keys(record);
-        if record.replaces.is_some() || self.is_network_on_other_segment(record)? {
+        if record.replaces.is_some() || self.is_network_on_other_segment_than_link(record)? {
             return Ok(address_keys);
         }
 
@@ -235,7 +242,10 @@ impl Registry<'_> {
 
     /// Builds the operations that free the addresses of the attachment that `record` replaces.
     /// Addresses that do not fit into one transaction are left for `gc` to free.
-    pub(super) fn build_free_replaced_txn(&self, record: &AttachmentRecord) -> Result<Txn> {
+    pub(super) fn build_txn_freeing_replaced_attachment_ips(
+        &self,
+        record: &AttachmentRecord,
+    ) -> Result<Txn> {
         let Some(replaced) = &record.replaces else {
             return Ok(Txn::default());
         };
@@ -245,7 +255,7 @@ impl Registry<'_> {
         let mut record_without_replaced = record.clone();
         record_without_replaced.replaces = None;
         let mut unneeded_keys = attachment_address_keys(replaced);
-        for key in &self.needed_address_keys(&record_without_replaced)? {
+        for key in &self.address_keys_attachment_still_needs(&record_without_replaced)? {
             unneeded_keys.remove(key);
         }
 
@@ -253,14 +263,14 @@ impl Registry<'_> {
         // Leave room for the operations with which the caller activates the record.
         owned.truncate(MAX_ADDRESSES_PER_TXN - 1);
 
-        let mut txn = self.build_free_owned_txn(replaced, &record.owner, owned)?;
-        self.add_delete_of_old_peer_entry(replaced, record, &mut txn)?;
+        let mut txn = self.build_txn_freeing_owned_addresses(replaced, &record.owner, owned)?;
+        self.add_old_veth_index_delete_to_txn(replaced, record, &mut txn)?;
         Ok(txn)
     }
 
     /// Makes `txn` delete the index entry of the veth peer of `replaced`, unless `record` has taken
     /// that entry over.
-    fn add_delete_of_old_peer_entry(
+    fn add_old_veth_index_delete_to_txn(
         &self,
         replaced: &AttachmentRecord,
         record: &AttachmentRecord,
@@ -281,7 +291,10 @@ impl Registry<'_> {
 
     /// Returns the attachment's recorded addresses that it does not own in the store, because they
     /// are free or have another owner.
-    pub fn find_lost_addresses(&self, record: &AttachmentRecord) -> Result<Vec<IpAddr>> {
+    pub fn find_recorded_ips_not_owned_in_store(
+        &self,
+        record: &AttachmentRecord,
+    ) -> Result<Vec<IpAddr>> {
         // An attachment made with `--no-register` has no network, and so has no address records to
         // lose.
         let Some(network) = &record.network else {
@@ -294,7 +307,7 @@ impl Registry<'_> {
         // owner keeps its existing link, but gets no new link.
         owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
-        let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
+        let ips = record.addresses_of_both_link_ends().map(ipnetwork::IpNetwork::ip);
         Ok(ips
             .filter(|ip| {
                 let key = keys::address_key(network, *ip);
@@ -305,7 +318,7 @@ impl Registry<'_> {
 
     /// Frees `addresses` of an attachment. Skips any address that the attachment does not own, or
     /// that its currently stored record still lists.
-    pub fn free_addresses(
+    pub fn free_ips_no_longer_in_attachment(
         &self,
         record: &AttachmentRecord,
         addresses: &[ipnetwork::IpNetwork],
@@ -313,7 +326,7 @@ impl Registry<'_> {
         // `record` may be out of date, so the stored record decides which addresses are still
         // needed.
         let kept_keys = match self.attachment(&record.owner)? {
-            Some(current) => self.needed_address_keys(&current)?,
+            Some(current) => self.address_keys_attachment_still_needs(&current)?,
             None => BTreeSet::new(),
         };
 
@@ -356,7 +369,7 @@ impl Registry<'_> {
             && let Some(entry) = self.read_versioned_address(key)?
             && is_owned(&entry.record)
         {
-            self.record_freed_without_owner(key)?;
+            self.record_ip_freed_by_unknown_owner(key)?;
         }
 
         let freed = self.update_address_if(
@@ -429,7 +442,7 @@ mod tests {
 
         registry.delete_attachments(&Vec::from_iter(&records)).unwrap();
         assert_eq!(current_revision(&kv), before + 2);
-        assert!(registry.find_lost_addresses(&kept).unwrap().is_empty());
+        assert!(registry.find_recorded_ips_not_owned_in_store(&kept).unwrap().is_empty());
         registry.delete_attachment(&kept).unwrap();
         assert!(kv.get_prefix(b"").unwrap().is_empty());
     }
@@ -452,8 +465,10 @@ mod tests {
         let previous_owners_after = |owner: &AttachmentRecord| {
             assert!(registry.reserve_attachments(&[owner]).unwrap());
             registry.delete_attachment(owner).unwrap();
-            let (freed, freed_revision) =
-                registry.freed_address_record(&tenant, owner.addresses[0].ip()).unwrap().unwrap();
+            let (freed, freed_revision) = registry
+                .read_previous_owners_of_freed_ip(&tenant, owner.addresses[0].ip())
+                .unwrap()
+                .unwrap();
             assert_eq!(freed_revision, current_revision(&kv));
             [&recreated, &red].map(|record| freed.is_previous_owner(record))
         };
@@ -504,6 +519,6 @@ mod tests {
         registry.delete_attachment(&extended).unwrap();
         assert!(kv.get_prefix(b"").unwrap().is_empty());
         extended.addresses.truncate(1);
-        assert_eq!(registry.find_lost_addresses(&extended).unwrap().len(), 1);
+        assert_eq!(registry.find_recorded_ips_not_owned_in_store(&extended).unwrap().len(), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Gives an attachment another target name or interface name in the store. An attachment's keys
 //! include both names, so the keys move.
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::record::{AttachmentRecord, encode};
 use crate::release::attachment_address_keys;
 use crate::{Registry, address_conflict, concurrent_change_error, keys};
@@ -19,17 +19,18 @@ impl Registry<'_> {
     ) -> Result<()> {
         let old_id = &before.owner;
         let new_id = &after.owner;
-        let mut txn = Txn::when([Compare::key_missing(keys::attachment_key(new_id))]).then([
-            // Write the new record first, so that watchers do not mistake the deletion for a
-            // disconnection.
-            Op::put(keys::attachment_key(new_id), encode(after)?),
-            Op::delete(keys::attachment_key(old_id)),
-            Op::delete(keys::link_user_key(old_id, before.parent_link())),
-            crate::build_link_user_put_op(after),
-        ]);
+        let mut txn = Txn::when([Compare::key_missing_txn_guard(keys::attachment_key(new_id))])
+            .then([
+                // Write the new record first, so that watchers do not mistake the deletion for a
+                // disconnection.
+                Op::put(keys::attachment_key(new_id), encode(after)?),
+                Op::delete(keys::attachment_key(old_id)),
+                Op::delete(keys::link_user_key(old_id, before.parent_link())),
+                crate::build_link_user_put_op(after),
+            ]);
 
         for entry in self.read_owned_addresses(&attachment_address_keys(before), old_id)? {
-            txn.compares.push(entry.unchanged_guard());
+            txn.compares.push(entry.revision_unchanged_txn_guard());
             let mut owners = entry.record.into_owners();
             for address_owner in &mut owners {
                 if address_owner.owner.as_ref() == Some(old_id) {
@@ -39,7 +40,7 @@ impl Registry<'_> {
             txn.success.push(address_conflict::build_set_owners_op(&entry.key, owners)?);
         }
 
-        let guard = RecordGuard::new(keys::attachment_key(old_id), before)?;
+        let guard = RecordUnchangedCondition::new(keys::attachment_key(old_id), before)?;
         if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
             return Err(concurrent_change_error());
         }

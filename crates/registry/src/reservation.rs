@@ -33,7 +33,7 @@ impl AddressRecord {
         }
     }
 
-    pub fn new_owned_by(owner: &AttachmentId) -> Self {
+    pub fn new_address_record_for_owner(owner: &AttachmentId) -> Self {
         Self { owner: Some(owner.clone()), ..Self::new_reservation(None) }
     }
 
@@ -47,19 +47,19 @@ impl AddressRecord {
     }
 
     /// Returns the note if netpipe wrote it, and `None` for a user's note.
-    fn netpipe_note(&self) -> Option<&str> {
+    fn note_if_written_by_netpipe(&self) -> Option<&str> {
         self.note.as_deref().filter(|note| note.starts_with(OWNER_MARK_PREFIX))
     }
 
     /// Returns whether this is an unused reservation made by `ip reserve`, which only keeps
     /// containers from getting the address.
-    pub fn is_manual_reservation(&self) -> bool {
-        self.is_unused() && self.netpipe_note().is_none()
+    pub fn is_unused_manual_reservation(&self) -> bool {
+        self.is_unused() && self.note_if_written_by_netpipe().is_none()
     }
 
     /// Returns whether a container engine has reserved the address for a container.
     pub fn is_engine_reservation(&self) -> bool {
-        self.netpipe_note().is_some_and(|note| {
+        self.note_if_written_by_netpipe().is_some_and(|note| {
             !matches!(
                 ReservationNote::from(note),
                 ReservationNote::Compose(_) | ReservationNote::Service(_)
@@ -70,13 +70,13 @@ impl AddressRecord {
     /// Returns the reservation as used by the attachment `owner`, which gives it back when
     /// detached.
     #[must_use]
-    pub fn with_borrower(mut self, owner: &AttachmentId) -> Self {
+    pub fn with_attachment_using_reservation(mut self, owner: &AttachmentId) -> Self {
         self.owner = Some(owner.clone());
         self.reserved = true;
         self
     }
 
-    fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
+    fn can_attachment_use_reservation(&self, record: &AttachmentRecord) -> bool {
         // Refuse an address that an attachment is already using. Also refuse the address of a
         // load-balanced service, which no container may have.
         if self.owner.is_some() || self.service_name().is_some() {
@@ -90,14 +90,14 @@ impl AddressRecord {
 
     /// Returns the record that remains after the owner releases the address: the reservation, or
     /// `None` if it was not reserved.
-    fn without_owner(self) -> Option<Self> {
+    fn reservation_left_after_owner_release(self) -> Option<Self> {
         let remaining = Self { owner: None, reserved: false, actual_network: None, ..self };
         self.reserved.then_some(remaining)
     }
 
     /// Returns the record that remains after the reservation ends, or `None` if the address has no
     /// owner. The note is kept, so that whoever reserved the address can find it again.
-    fn without_reservation(self) -> Option<Self> {
+    fn owned_record_left_after_unreserving(self) -> Option<Self> {
         let remaining = Self { reserved: false, ..self };
         remaining.owner.is_some().then_some(remaining)
     }
@@ -119,7 +119,7 @@ impl VersionedAddressRecord {
         })
     }
 
-    pub fn unchanged_guard(&self) -> Compare {
+    pub fn revision_unchanged_txn_guard(&self) -> Compare {
         Compare::mod_revision_equals(self.key.clone(), self.revision)
     }
 
@@ -132,7 +132,11 @@ impl VersionedAddressRecord {
     /// a later one (`rival`).
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
         let release_if_owned = |entry: AddressRecord| {
-            if entry.owner.as_ref() == Some(owner) { entry.without_owner() } else { Some(entry) }
+            if entry.owner.as_ref() == Some(owner) {
+                entry.reservation_left_after_owner_release()
+            } else {
+                Some(entry)
+            }
         };
         let owners = self.record.into_owners().into_iter().filter_map(release_if_owned);
         address_conflict::build_set_owners_op(&self.key, owners.collect())
@@ -142,7 +146,7 @@ impl VersionedAddressRecord {
     /// unused, the address passes to the next owner (`rival`), if any.
     pub fn into_end_reservation_op(self) -> Result<Op> {
         let mut owners = self.record.into_owners().into_iter();
-        let first = owners.next().and_then(AddressRecord::without_reservation);
+        let first = owners.next().and_then(AddressRecord::owned_record_left_after_unreserving);
         address_conflict::build_set_owners_op(&self.key, first.into_iter().chain(owners).collect())
     }
 }
@@ -177,7 +181,7 @@ impl Registry<'_> {
         }
 
         let stored = self.read_versioned_address(key)?;
-        Ok(stored.filter(|stored| stored.record.can_be_borrowed_by(record)))
+        Ok(stored.filter(|stored| stored.record.can_attachment_use_reservation(record)))
     }
 
     /// Applies `change` to an address record by compare-and-swap, if the record satisfies
@@ -200,7 +204,7 @@ impl Registry<'_> {
             };
 
             let previous = stored.record.clone();
-            let txn = Txn::when([stored.unchanged_guard()]).then([change(stored)?]);
+            let txn = Txn::when([stored.revision_unchanged_txn_guard()]).then([change(stored)?]);
             if self.commit_txn(&txn, sync_mode)? {
                 return Ok(Some(previous));
             }

@@ -73,8 +73,8 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
     // Restores are ordered by this time, so it has to increase even if the clock is behind.
     let restored_at = unix_now_secs().max(previous + 1);
 
-    skip_tenant_numbers(kv, restored_at)?;
-    delete_host_marks_and_agents(kv)?;
+    skip_tenant_numbers_used_after_backup(kv, restored_at)?;
+    delete_host_marker_and_agent_keys(kv)?;
 
     // Write the restore record last.
     let record = RestoreRecord {
@@ -90,24 +90,24 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
 }
 
 /// Skips the tenant numbers that may have been given out after the backup.
-fn skip_tenant_numbers(kv: &dyn Kv, restored_at: u64) -> Result<()> {
+fn skip_tenant_numbers_used_after_backup(kv: &dyn Kv, restored_at: u64) -> Result<()> {
     // Vary the count, so that two restores of the same backup do not continue with the same number.
     let extra_count = restored_at % MIN_SKIPPED_TENANT_NUMBERS;
     let skip_count = usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + extra_count).unwrap_or_default();
 
     // The host name is `""` because networks and tenant numbers belong to no host.
     let registry = Registry::new(kv, "");
-    let (_revision, networks) = registry.networks_with_revision()?;
+    let (_revision, networks) = registry.list_networks_with_store_revision()?;
     registry.update_tenant_numbers(|numbers| {
         let tenant_numbers = networks.iter().filter_map(|(_, record)| record.router);
         numbers.mark_used(tenant_numbers);
-        numbers.skip_next_free(skip_count);
+        numbers.mark_next_free_numbers_used(skip_count);
         Ok(())
     })?;
     Ok(())
 }
 
-fn delete_host_marks_and_agents(kv: &dyn Kv) -> Result<()> {
+fn delete_host_marker_and_agent_keys(kv: &dyn Kv) -> Result<()> {
     // The restoring client has the name `@managers`. It may write its last-write key in any
     // transaction, and a transaction must not both write and delete a key. So that key stays.
     let client_marks_prefix = keys::host_last_write_key("@");

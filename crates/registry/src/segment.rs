@@ -62,7 +62,10 @@ impl Segment {
 
     /// Returns a network's segment: its bridge or card and VLAN, or else the link that it is named
     /// after. Returns `None` for a routed network, and if the name cannot be a link's.
-    pub fn from_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
+    pub fn layer2_segment_of_network(
+        name: &NetworkName,
+        spec: Option<&NetworkSpec>,
+    ) -> Option<Self> {
         if let Some(spec) = spec {
             if let Some(link) = spec.host_link() {
                 return Some(Self::new(link, spec.vlan));
@@ -78,7 +81,7 @@ impl Segment {
 
     /// Returns the address space of the segment's attachments that do not name a network.
     pub fn default_address_space(&self) -> NetworkName {
-        NetworkName::default_for_link(&self.link, self.vlan)
+        NetworkName::default_network_name_for_link(&self.link, self.vlan)
     }
 }
 
@@ -109,16 +112,16 @@ impl AddressUniquenessCheck<'_> {
 
     /// Builds the condition that the address has no owner in `space`. Besides the address's own
     /// key, the range covers the keys below it, where hosts record the addresses of their links.
-    fn absence_guard(&self) -> Compare {
-        let (first, end) = keys::owners_of_one_ip_range(&self.space, self.ip);
-        Compare::key_missing(first).with_range_end(end)
+    fn build_ip_unowned_txn_guard(&self) -> Compare {
+        let (first, end) = keys::key_range_for_owners_of_ip(&self.space, self.ip);
+        Compare::key_missing_txn_guard(first).with_range_end(end)
     }
 
     /// Returns whether the attachment may take the address despite its `existing` record.
     ///
     /// It may if it already owns the address, as when it replaces its earlier record, or if it
     /// requested the reserved address with `--reserved`.
-    fn is_compatible_with(&self, existing: &AddressRecord) -> bool {
+    fn may_take_ip_despite_existing_record(&self, existing: &AddressRecord) -> bool {
         self.record.is_some_and(|record| match &existing.owner {
             Some(owner) => *owner == record.owner,
             None => existing.is_reservation() && record.reserved.contains(&self.ip),
@@ -127,7 +130,7 @@ impl AddressUniquenessCheck<'_> {
 
     /// Returns whether the attachment might be allowed to take the address even if the address
     /// already has a record. Only then does that record have to be read.
-    fn may_accept_existing_record(&self) -> bool {
+    fn might_take_already_recorded_ip(&self) -> bool {
         self.record.is_some_and(|record| {
             // An existing record may be the attachment's own if the attachment replaces an earlier
             // version of itself, or is being recreated by a repair (`restoring`). It may also be a
@@ -160,7 +163,7 @@ impl<'a> Registry<'a> {
     /// Adds a cache of the alternative names of this host's links, so that different names for one
     /// segment are recognised.
     #[must_use]
-    pub fn with_link_names(mut self, names: &'a LinkAltnameCache) -> Self {
+    pub fn with_link_altname_cache(mut self, names: &'a LinkAltnameCache) -> Self {
         self.altname_cache = Some(names);
         self
     }
@@ -178,14 +181,14 @@ impl<'a> Registry<'a> {
 
     /// Returns the registered networks, skipping records that cannot be read, such as a newer
     /// netpipe's.
-    pub fn readable_networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
-        self.shared_networks().map(Rc::unwrap_or_clone)
+    pub fn list_decodable_networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
+        self.cached_decodable_networks().map(Rc::unwrap_or_clone)
     }
 
-    /// Works like [`Registry::readable_networks`], but does not copy a snapshot's records.
-    pub fn shared_networks(&self) -> Result<Rc<Vec<(NetworkName, NetworkSpec)>>> {
+    /// Works like [`Registry::list_decodable_networks`], but does not copy a snapshot's records.
+    pub fn cached_decodable_networks(&self) -> Result<Rc<Vec<(NetworkName, NetworkSpec)>>> {
         self.decode_once("readable networks", || {
-            let results = self.network_record_results()?.into_iter();
+            let results = self.list_networks_with_decode_errors()?.into_iter();
             Ok(Vec::from_iter(results.filter_map(|(name, record)| Some((name, record.ok()?.spec)))))
         })
     }
@@ -241,20 +244,25 @@ impl<'a> Registry<'a> {
         link: &IfName,
         vlan: Option<VlanId>,
     ) -> Result<Vec<NetworkName>> {
-        Ok(self.segment_address_spaces(&Segment::new(link, vlan), &self.shared_networks()?))
+        Ok(self
+            .segment_address_spaces(&Segment::new(link, vlan), &self.cached_decodable_networks()?))
     }
 
     /// Returns the address spaces of a network's segment, including the network itself.
-    pub fn network_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
-        let networks = self.shared_networks()?;
+    pub fn address_spaces_on_segment_of_network(
+        &self,
+        network: &NetworkName,
+    ) -> Result<Vec<NetworkName>> {
+        let networks = self.cached_decodable_networks()?;
         let registered = networks.iter().find(|(name, _)| name == network);
 
-        let mut spaces = match Segment::from_network(network, registered.map(|(_, spec)| spec)) {
-            Some(segment) => self.segment_address_spaces(&segment, &networks),
-            // The network has no segment of its own, but its name may be the default space of other
-            // networks' segment.
-            None => self.networks_on_segment(network, &networks),
-        };
+        let mut spaces =
+            match Segment::layer2_segment_of_network(network, registered.map(|(_, spec)| spec)) {
+                Some(segment) => self.segment_address_spaces(&segment, &networks),
+                // The network has no segment of its own, but its name may be the default space of other
+                // networks' segment.
+                None => self.networks_on_segment(network, &networks),
+            };
 
         // A routed network, for example, is not among the spaces found so far.
         if !spaces.contains(network) {
@@ -273,7 +281,8 @@ impl<'a> Registry<'a> {
         // Look the addresses up one by one if there are few, or if whole spaces would have to come
         // over the network. `local_copy` is set for a shared store that has no cache in memory.
         if self.local_copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
-            let ranges = lookups.iter().map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
+            let ranges =
+                lookups.iter().map(|(space, ip)| keys::key_range_for_owners_of_ip(space, *ip));
             return self
                 .read_ranges(ranges.map(|(first, end)| RangeRequest::for_range(first, end)));
         }
@@ -281,8 +290,9 @@ impl<'a> Registry<'a> {
         // A registry without a local copy has a store that is itself local or in memory, so reading
         // whole address spaces is cheap.
         let spaces: BTreeSet<_> = lookups.iter().map(|(space, _)| *space).collect();
-        let whole_space =
-            |space: &NetworkName| RangeRequest::for_prefix(keys::network_addresses_prefix(space));
+        let whole_space = |space: &NetworkName| {
+            RangeRequest::for_prefix(keys::network_addresses_key_prefix(space))
+        };
         let mut pairs = self.read_ranges(spaces.into_iter().map(whole_space))?;
         pairs.retain(|pair| {
             let address = keys::parse_network_and_ip(&pair.key);
@@ -297,14 +307,14 @@ impl<'a> Registry<'a> {
         &self,
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
-        let owners = self.read_address_owners(lookups)?.into_iter();
+        let owners = self.read_ip_owners_with_address_space(lookups)?.into_iter();
         Ok(Vec::from_iter(
             owners.map(|(space, ip, owner)| self.build_address_conflict(owner, &space, ip)),
         ))
     }
 
     /// Returns the owners of [`Registry::find_address_owners`], each with the space of its entry.
-    pub fn read_address_owners<'n>(
+    pub fn read_ip_owners_with_address_space<'n>(
         &self,
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
@@ -324,26 +334,29 @@ impl<'a> Registry<'a> {
 
     /// Returns the first owner of `ip` on a network's segment, with the address space in which it
     /// is recorded.
-    pub fn find_owner_on_segment(
+    pub fn find_ip_owner_on_segment(
         &self,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<(NetworkName, AddressRecord)>> {
-        let spaces = self.network_address_spaces(network)?;
+        let spaces = self.address_spaces_on_segment_of_network(network)?;
         let mut conflicts =
             self.find_address_owners(spaces.iter().map(|space| (space, ip)))?.into_iter();
         Ok(conflicts.next().map(|conflict| (conflict.network, conflict.existing)))
     }
 
-    pub(super) fn sibling_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
-        let mut spaces = self.network_address_spaces(network)?;
+    pub(super) fn other_address_spaces_on_same_segment(
+        &self,
+        network: &NetworkName,
+    ) -> Result<Vec<NetworkName>> {
+        let mut spaces = self.address_spaces_on_segment_of_network(network)?;
         spaces.retain(|space| space != network);
         Ok(spaces)
     }
 
     /// Builds comparisons that require `ips` to be absent from all of `spaces`. If that would take
     /// more than `max_compares`, builds one comparison per address space instead.
-    pub(super) fn build_absence_guards(
+    pub(super) fn build_ips_unused_txn_guards(
         &self,
         spaces: &[NetworkName],
         ips: &[IpAddr],
@@ -361,17 +374,20 @@ impl<'a> Registry<'a> {
             .collect();
 
         if checks.len() > max_compares {
-            self.build_space_unchanged_guards(&checks)
+            self.build_address_space_unchanged_guards(&checks)
         } else {
-            Ok(checks.iter().map(AddressUniquenessCheck::absence_guard).collect())
+            Ok(checks.iter().map(AddressUniquenessCheck::build_ip_unowned_txn_guard).collect())
         }
     }
 
     /// Returns whether an attachment's network does not belong to the segment of the attachment's
     /// link.
-    pub(super) fn is_network_on_other_segment(&self, record: &AttachmentRecord) -> Result<bool> {
+    pub(super) fn is_network_on_other_segment_than_link(
+        &self,
+        record: &AttachmentRecord,
+    ) -> Result<bool> {
         let (Some(network), Some(default_space)) =
-            (&record.network, default_space_of_attachment(record))
+            (&record.network, default_address_space_of_attachment(record))
         else {
             return Ok(false);
         };
@@ -385,7 +401,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Returns a check for each new address in each other address space of its segment.
-    fn plan_uniqueness_checks<'r>(
+    fn plan_ip_uniqueness_checks<'r>(
         &self,
         new_addresses: &NewAddressesByAttachment<'r>,
     ) -> Result<UniquenessPlan<'r>> {
@@ -397,7 +413,7 @@ impl<'a> Registry<'a> {
             return Ok(UniquenessPlan::Checks(Vec::new()));
         }
 
-        let networks = self.readable_networks()?;
+        let networks = self.list_decodable_networks()?;
         let mut seen_addresses = HashSet::new();
         let mut checks = Vec::new();
         for &(record, ips) in new_addresses {
@@ -408,7 +424,7 @@ impl<'a> Registry<'a> {
             };
             let segment = self.canonical_segment(&record_segment);
             let spaces = self.segment_address_spaces(&segment, &networks);
-            let extra_space = find_space_for_extra_entries(record, network, &spaces);
+            let extra_space = per_host_space_for_second_ip_record(record, network, &spaces);
 
             for &ip in ips {
                 // The store cannot reveal a clash between two attachments of the same transaction,
@@ -436,17 +452,17 @@ impl<'a> Registry<'a> {
     ///
     /// If more than `max_compares` comparisons would be needed, whole address spaces are guarded
     /// instead, and no extra entries are written.
-    pub(super) fn build_uniqueness_guards(
+    pub(super) fn build_ip_uniqueness_txn_guards(
         &self,
         new_addresses: &NewAddressesByAttachment<'_>,
         max_compares: usize,
     ) -> Result<Option<AddressUniquenessGuards>> {
-        let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
+        let UniquenessPlan::Checks(checks) = self.plan_ip_uniqueness_checks(new_addresses)? else {
             return Ok(None);
         };
 
         if checks.len() > max_compares {
-            let compares = self.build_space_unchanged_guards(&checks)?;
+            let compares = self.build_address_space_unchanged_guards(&checks)?;
             let ops = Vec::new();
             return Ok(Some(AddressUniquenessGuards { compares, ops }));
         }
@@ -457,9 +473,9 @@ impl<'a> Registry<'a> {
             // Look for an existing entry that does not conflict with the attachment. Any other
             // entry is treated as absent here, so that the absence guard below makes the
             // transaction fail.
-            let compatible_entry = if check.may_accept_existing_record() {
+            let compatible_entry = if check.might_take_already_recorded_ip() {
                 self.read_versioned_address(&key)?
-                    .filter(|existing| check.is_compatible_with(&existing.record))
+                    .filter(|existing| check.may_take_ip_despite_existing_record(&existing.record))
             } else {
                 None
             };
@@ -472,14 +488,14 @@ impl<'a> Registry<'a> {
             {
                 let entry = AddressRecord {
                     actual_network: record.network.clone(),
-                    ..AddressRecord::new_owned_by(&record.owner)
+                    ..AddressRecord::new_address_record_for_owner(&record.owner)
                 };
                 guards.ops.push(Op::put(key, encode(&entry)?));
             }
 
             guards.compares.push(match &compatible_entry {
-                Some(existing) => existing.unchanged_guard(),
-                None => check.absence_guard(),
+                Some(existing) => existing.revision_unchanged_txn_guard(),
+                None => check.build_ip_unowned_txn_guard(),
             });
         }
         Ok(Some(guards))
@@ -490,7 +506,7 @@ impl<'a> Registry<'a> {
     ///
     /// If an address is already taken, the result is a single comparison that will fail, so that
     /// the caller goes on to look up the owner.
-    fn build_space_unchanged_guards(
+    fn build_address_space_unchanged_guards(
         &self,
         checks: &[AddressUniquenessCheck<'_>],
     ) -> Result<Vec<Compare>> {
@@ -498,10 +514,12 @@ impl<'a> Registry<'a> {
 
         let mut compares = Vec::new();
         for space in spaces {
-            let prefix = keys::network_addresses_prefix(space);
+            let prefix = keys::network_addresses_key_prefix(space);
             let response = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
-            if let Some(failed_check) = self.find_failed_check(checks, space, &response.kvs)? {
-                return Ok(vec![failed_check.absence_guard()]);
+            if let Some(failed_check) =
+                self.find_failed_ip_uniqueness_check(checks, space, &response.kvs)?
+            {
+                return Ok(vec![failed_check.build_ip_unowned_txn_guard()]);
             }
             compares.push(prefix_unchanged_since_guard(prefix, response.revision));
         }
@@ -510,7 +528,7 @@ impl<'a> Registry<'a> {
 
     /// Returns the first check for `space` whose address is among the space's `entries`, and may not
     /// be taken.
-    fn find_failed_check<'c, 'r>(
+    fn find_failed_ip_uniqueness_check<'c, 'r>(
         &self,
         checks: &'c [AddressUniquenessCheck<'r>],
         space: &NetworkName,
@@ -527,8 +545,9 @@ impl<'a> Registry<'a> {
                 continue;
             }
             let existing = self.read_versioned_address(&check.key())?;
-            let is_compatible =
-                existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
+            let is_compatible = existing.is_some_and(|existing| {
+                check.may_take_ip_despite_existing_record(&existing.record)
+            });
             if !is_compatible {
                 return Ok(Some(check));
             }
@@ -538,16 +557,16 @@ impl<'a> Registry<'a> {
 
     /// Returns the conflict for a new address that has an owner in another address space of its
     /// segment, if any.
-    pub(super) fn find_sibling_space_conflict(
+    pub(super) fn find_ip_conflict_in_other_address_space(
         &self,
         new_addresses: &NewAddressesByAttachment<'_>,
     ) -> Result<Option<AddressConflict>> {
-        let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
+        let UniquenessPlan::Checks(checks) = self.plan_ip_uniqueness_checks(new_addresses)? else {
             return Ok(None);
         };
         for check in checks {
             for conflict in self.find_address_owners(std::iter::once((&check.space, check.ip)))? {
-                if !check.is_compatible_with(&conflict.existing) {
+                if !check.may_take_ip_despite_existing_record(&conflict.existing) {
                     return Ok(Some(conflict));
                 }
             }
@@ -559,7 +578,7 @@ impl<'a> Registry<'a> {
 /// Returns the per-host space, such as `br0@h1`, in which the attachment's addresses must be
 /// recorded a second time. That is needed only if its `network` is not among the `segment_spaces`
 /// of its link.
-fn find_space_for_extra_entries<'s>(
+fn per_host_space_for_second_ip_record<'s>(
     record: &AttachmentRecord,
     network: &NetworkName,
     segment_spaces: &'s [NetworkName],
@@ -574,7 +593,7 @@ fn find_space_for_extra_entries<'s>(
     segment_spaces.iter().find(|space| record_spaces.contains(*space))
 }
 
-fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {
+fn default_address_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }
 
@@ -593,9 +612,9 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     // The addresses may also be recorded in the link's per-host space, unless the attachment's
     // network is its segment's default space.
     if let Some(default_space) =
-        default_space_of_attachment(record).filter(|default_space| default_space != network)
+        default_address_space_of_attachment(record).filter(|default_space| default_space != network)
     {
-        let without_vlan = NetworkName::default_for_link(&record.link, None);
+        let without_vlan = NetworkName::default_network_name_for_link(&record.link, None);
         spaces.extend(
             [default_space, without_vlan].map(|space| space.with_host_suffix(&record.owner.host)),
         );
@@ -607,6 +626,6 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
 ///
 /// One slot is left free, because the store client adds a comparison so that a request whose
 /// response was lost cannot be applied later.
-pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
+pub(super) fn count_free_compare_slots_in_txn(reservation: &ReservationTxn) -> usize {
     (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.guards.len())
 }

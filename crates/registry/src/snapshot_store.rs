@@ -108,9 +108,9 @@ impl SnapshotStore {
         requests.iter().map(|request| self.kv.range(request)).collect()
     }
 
-    fn read_records(&self) -> KvResult<Rc<StoreSnapshot>> {
-        snapshot::read_once("records", self.source.0, || {
-            let ranges = host_records::host_key_ranges(&self.host);
+    fn get_or_load_store_snapshot(&self) -> KvResult<Rc<StoreSnapshot>> {
+        snapshot::read_or_reuse_snapshot_table("records", self.source.0, || {
+            let ranges = host_records::key_ranges_of_local_copy(&self.host);
             let address_count = RangeRequest {
                 count_only: true,
                 ..RangeRequest::for_prefix(keys::all_addresses_prefix())
@@ -127,15 +127,15 @@ impl SnapshotStore {
         })
     }
 
-    fn read_all_addresses(&self) -> KvResult<Rc<WholeRanges>> {
-        snapshot::read_once("stored addresses", self.source.0, || {
+    fn get_or_load_all_address_records(&self) -> KvResult<Rc<WholeRanges>> {
+        snapshot::read_or_reuse_snapshot_table("stored addresses", self.source.0, || {
             let ranges = vec![RangeRequest::for_prefix(keys::all_addresses_prefix())];
             let responses = self.fetch(&ranges)?;
             Ok(WholeRanges::new(ranges, &responses))
         })
     }
 
-    fn find_answer(
+    fn find_range_response_in_snapshot(
         &self,
         snapshot: &StoreSnapshot,
         request: &RangeRequest,
@@ -145,7 +145,7 @@ impl SnapshotStore {
         }
         if snapshot.has_few_addresses
             && request.key.starts_with(&keys::all_addresses_prefix())
-            && let Some(response) = self.read_all_addresses()?.answer(request)
+            && let Some(response) = self.get_or_load_all_address_records()?.answer(request)
         {
             return Ok(Some(response));
         }
@@ -153,12 +153,15 @@ impl SnapshotStore {
     }
 
     /// Answers from the snapshot, and adds to it what it lacks, with a single request.
-    fn answer_all(&self, requests: &[&RangeRequest]) -> KvResult<Vec<RangeResponse>> {
-        let snapshot = self.read_records()?;
+    fn read_ranges_via_snapshot_cache(
+        &self,
+        requests: &[&RangeRequest],
+    ) -> KvResult<Vec<RangeResponse>> {
+        let snapshot = self.get_or_load_store_snapshot()?;
         let mut answers = Vec::new();
         let mut missing = Vec::new();
         for &request in requests {
-            let answer = self.find_answer(&snapshot, request)?;
+            let answer = self.find_range_response_in_snapshot(&snapshot, request)?;
             if answer.is_none() {
                 missing.push(request.clone());
             }
@@ -175,18 +178,19 @@ impl SnapshotStore {
         Ok(Vec::from_iter(answers.filter_map(|answer| answer.or_else(|| fetched.next()))))
     }
 
-    fn run_txn(
+    fn serve_txn_from_snapshot_or_store(
         &self,
         txn: &Txn,
         run: impl FnOnce() -> KvResult<TxnResponse>,
     ) -> KvResult<TxnResponse> {
-        let Some(requests) = list_reads_if_only_reading(txn).filter(|_| snapshot::is_active())
+        let Some(requests) =
+            range_requests_if_txn_is_read_only(txn).filter(|_| snapshot::is_active())
         else {
             snapshot::end();
             return run();
         };
 
-        let responses = self.answer_all(&requests)?;
+        let responses = self.read_ranges_via_snapshot_cache(&requests)?;
         // A caller may guard a write with this revision, so no answer may be older.
         let revision = responses.iter().map(|response| response.revision).min();
         Ok(TxnResponse {
@@ -197,7 +201,7 @@ impl SnapshotStore {
     }
 }
 
-fn list_reads_if_only_reading(txn: &Txn) -> Option<Vec<&RangeRequest>> {
+fn range_requests_if_txn_is_read_only(txn: &Txn) -> Option<Vec<&RangeRequest>> {
     if !txn.compares.is_empty() || txn.success.is_empty() {
         return None;
     }
@@ -213,15 +217,15 @@ impl Kv for SnapshotStore {
         if !snapshot::is_active() {
             return self.kv.range(request);
         }
-        Ok(self.answer_all(&[request])?.pop().unwrap_or_default())
+        Ok(self.read_ranges_via_snapshot_cache(&[request])?.pop().unwrap_or_default())
     }
 
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        self.run_txn(txn, || self.kv.txn(txn))
+        self.serve_txn_from_snapshot_or_store(txn, || self.kv.txn(txn))
     }
 
     fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        self.run_txn(txn, || self.kv.txn_unsynced(txn))
+        self.serve_txn_from_snapshot_or_store(txn, || self.kv.txn_unsynced(txn))
     }
 
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
@@ -242,8 +246,8 @@ impl Registry<'_> {
     }
 
     /// Adds those of `spaces` to the snapshot that have few addresses.
-    pub fn read_small_spaces_ahead(&self, spaces: &BTreeSet<&NetworkName>) -> Result<()> {
-        let prefixes = spaces.iter().map(|space| keys::network_addresses_prefix(space));
+    pub fn prefetch_small_address_spaces(&self, spaces: &BTreeSet<&NetworkName>) -> Result<()> {
+        let prefixes = spaces.iter().map(|space| keys::network_addresses_key_prefix(space));
         let requests =
             prefixes.map(|prefix| RangeRequest::for_prefix(prefix).with_limit(READ_AHEAD_LIMIT));
         self.read_ranges(requests).map(drop)
@@ -256,7 +260,7 @@ impl Registry<'_> {
         decode: impl FnOnce() -> Result<T>,
     ) -> Result<Rc<T>> {
         match self.snapshot_source {
-            Some(source) => snapshot::read_once(table, source.0, decode),
+            Some(source) => snapshot::read_or_reuse_snapshot_table(table, source.0, decode),
             None => decode().map(Rc::new),
         }
     }

@@ -270,7 +270,7 @@ pub fn deserialize_raw_sysctls<'de, D: Deserializer<'de>>(
     let texts = Vec::<String>::deserialize(input)?;
     texts
         .iter()
-        .map(|text| Sysctl::parse_saved(text))
+        .map(|text| Sysctl::parse_saved_previous_sysctl(text))
         .collect::<Result<_, _>>()
         .map_err(D::Error::custom)
 }

@@ -97,7 +97,7 @@ impl TakenTenantNumbers {
     }
 
     /// Marks the next `count` free numbers as used, but at most half of all free numbers.
-    pub(super) fn skip_next_free(&mut self, count: usize) {
+    pub(super) fn mark_next_free_numbers_used(&mut self, count: usize) {
         let free = Vec::from_iter((1..=MAX_TENANT_NUMBER).filter(|number| !self.is_used(*number)));
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
@@ -107,19 +107,19 @@ impl TakenTenantNumbers {
     ///
     /// One call starts a waiting period of [`REUSE_DELAY_SECS`]. A later call frees the numbers, if
     /// `all_hosts_follow` confirms that every host receives the store's changes.
-    pub fn free_removed_tenant_numbers(
+    pub fn recycle_numbers_of_removed_tenants(
         &mut self,
         used: &BTreeSet<u16>,
         now: u64,
         all_hosts_follow: impl FnOnce() -> Result<bool>,
     ) -> Result<()> {
         self.mark_used(used.iter().copied());
-        self.free_cooled_numbers(now, all_hosts_follow)?;
-        self.start_cooling_if_running_out(used, now);
+        self.free_numbers_after_reuse_delay(now, all_hosts_follow)?;
+        self.start_reuse_delay_if_numbers_run_low(used, now);
         Ok(())
     }
 
-    fn free_cooled_numbers(
+    fn free_numbers_after_reuse_delay(
         &mut self,
         now: u64,
         all_hosts_follow: impl FnOnce() -> Result<bool>,
@@ -133,7 +133,7 @@ impl TakenTenantNumbers {
         Ok(())
     }
 
-    fn start_cooling_if_running_out(&mut self, used: &BTreeSet<u16>, now: u64) {
+    fn start_reuse_delay_if_numbers_run_low(&mut self, used: &BTreeSet<u16>, now: u64) {
         let is_running_out = self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2);
         if self.cooling.0.is_empty() && is_running_out {
             self.cooling.0 = &self.spent.0 - used;
@@ -187,7 +187,7 @@ mod tests {
         let mut numbers = TakenTenantNumbers::default();
         let recycle = |numbers: &mut TakenTenantNumbers, used: &[u16], now, follow| {
             let used = used.iter().copied().collect();
-            numbers.free_removed_tenant_numbers(&used, now, || Ok(follow)).unwrap();
+            numbers.recycle_numbers_of_removed_tenants(&used, now, || Ok(follow)).unwrap();
             [1, 2, 3].map(|number| numbers.is_used(number))
         };
 
@@ -216,7 +216,7 @@ mod tests {
     fn skipping_takes_at_most_half_of_the_free_numbers() {
         let mut numbers = TakenTenantNumbers::default();
         numbers.mark_used(1..=MAX_TENANT_NUMBER - 4);
-        numbers.skip_next_free(1000);
+        numbers.mark_next_free_numbers_used(1000);
         assert!(numbers.is_used(MAX_TENANT_NUMBER - 2) && !numbers.is_used(MAX_TENANT_NUMBER - 1));
     }
 }

@@ -51,7 +51,7 @@ impl RemovedHosts {
     }
 
     /// Drops the oldest removals beyond `MAX_REMOVED_HOSTS`, and returns their key digests.
-    pub fn evict_oldest(&mut self) -> Vec<HexBytes32> {
+    pub fn drop_oldest_host_removals_over_limit(&mut self) -> Vec<HexBytes32> {
         let mut by_age = Vec::from_iter(self.0.iter().map(|(key, record)| (record.at, *key)));
         by_age.sort_unstable();
         by_age.truncate(by_age.len().saturating_sub(MAX_REMOVED_HOSTS));
@@ -106,7 +106,10 @@ mod tests {
         };
 
         let mut removed = RemovedHosts((0..MAX_REMOVED_HOSTS as u64 + 2).map(entry).collect());
-        assert_eq!(removed.evict_oldest(), [entry(0).0, entry(1).0]);
-        assert_eq!((removed.evict_oldest(), removed.0.len()), (Vec::new(), MAX_REMOVED_HOSTS));
+        assert_eq!(removed.drop_oldest_host_removals_over_limit(), [entry(0).0, entry(1).0]);
+        assert_eq!(
+            (removed.drop_oldest_host_removals_over_limit(), removed.0.len()),
+            (Vec::new(), MAX_REMOVED_HOSTS)
+        );
     }
 }

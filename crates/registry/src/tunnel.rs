@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::guarded_write::{DiskSyncMode, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::keyed_record::{KeyedRecord, decode_and_verify_key, host_address_diff_ops};
 use crate::lifecycle::{RecordLifecycle, RecordState};
@@ -30,8 +30,8 @@ use netpipe_store::{KeyValue, Op, Txn};
 /// The text before the tunnel's name in its owner mark.
 const OWNER_MARK_INFIX: &str = "tunnel:";
 
-/// The upper half of every `creation_group`. It stays clear of the groups that
-/// `link::find_unused_group` picks, whose links are deleted all at once.
+/// The upper half of every `interface_group_marking_new_link`. It stays clear of the groups that
+/// `link::find_unused_interface_group_id` picks, whose links are deleted all at once.
 const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
 
 /// The most bytes of a tunnel's name that are kept in the name of its link to a peer. With `-` and
@@ -150,17 +150,17 @@ impl TunnelRecord {
 
     /// Returns the interface to which the tunnel's link is bound. A bound VXLAN link cannot be as wide
     /// as that interface, so only `paths` keep a wider one on it.
-    pub fn bound_dev(&self) -> Option<&IfName> {
+    pub fn bound_underlay_device(&self) -> Option<&IfName> {
         let is_widened = self.encap.kind == TunnelKind::Vxlan && self.least_port_mtu.is_some();
         self.dev.as_ref().filter(|_| !is_widened)
     }
 
     /// Returns false for a multicast group, whose members are unknown.
-    pub fn has_listed_peers(&self) -> bool {
+    pub fn is_not_multicast_tunnel(&self) -> bool {
         !self.encap.remote.is_some_and(|ip| ip.is_multicast())
     }
 
-    pub fn path_to(&self, peer: IpAddr) -> Option<&PeerPath> {
+    pub fn allowed_egress_path_to_peer(&self, peer: IpAddr) -> Option<&PeerPath> {
         self.paths.iter().find(|path| path.peer == peer)
     }
 
@@ -180,20 +180,20 @@ impl TunnelRecord {
     }
 
     /// Returns false for a kernel VXLAN tunnel with `--local`, whose link works without a remote end.
-    pub fn needs_remote(&self) -> bool {
+    pub fn link_requires_remote_address(&self) -> bool {
         self.ovs || self.encap.kind != TunnelKind::Vxlan || self.chosen_local.is_some()
     }
 
     /// Returns whether the tunnel has no link, because all its hosts are absent.
-    pub fn is_waiting(&self) -> bool {
-        self.encap.remote.is_none() && self.needs_remote() && !self.hosts.is_empty()
+    pub fn is_waiting_for_absent_hosts(&self) -> bool {
+        self.encap.remote.is_none() && self.link_requires_remote_address() && !self.hosts.is_empty()
     }
 
-    pub fn host_at(&self, peer: IpAddr) -> Option<&TunnelHost> {
+    pub fn find_host_by_peer_address(&self, peer: IpAddr) -> Option<&TunnelHost> {
         self.hosts.iter().find(|host| host.peer() == Some(peer))
     }
 
-    pub fn absent_hosts(&self) -> impl Iterator<Item = &TunnelHost> {
+    pub fn peer_hosts_marked_absent(&self) -> impl Iterator<Item = &TunnelHost> {
         self.hosts.iter().filter(|host| host.absent)
     }
 
@@ -203,7 +203,7 @@ impl TunnelRecord {
             return;
         }
         self.hosts.retain(|host| host.address != address);
-        if self.encap.remote.is_none() && self.needs_remote() {
+        if self.encap.remote.is_none() && self.link_requires_remote_address() {
             self.encap.remote = Some(address);
         } else {
             self.peers.push(address);
@@ -224,10 +224,14 @@ impl TunnelRecord {
     }
 
     /// Forgets the hosts whose peer is gone, and sets the version. Call this after changing the peers.
-    pub fn settle_hosts(&mut self) {
+    pub fn prune_hosts_and_set_record_version(&mut self) {
         let remotes = BTreeSet::from_iter(self.remotes());
         self.hosts.retain(|host| host.absent || remotes.contains(&host.address));
-        self.version = if self.is_waiting() { VERSION_OF_WAITING_TUNNEL } else { RECORD_VERSION };
+        self.version = if self.is_waiting_for_absent_hosts() {
+            VERSION_OF_WAITING_TUNNEL
+        } else {
+            RECORD_VERSION
+        };
     }
 
     /// Returns whether the tunnel is a mesh, which has a separate bridge port for each of several
@@ -235,17 +239,17 @@ impl TunnelRecord {
     ///
     /// These ports are isolated from each other, so that frames cannot loop. A kernel VXLAN tunnel
     /// is never a mesh, because one port reaches all hosts.
-    pub fn is_mesh(&self) -> bool {
+    pub fn has_bridge_port_per_remote_host(&self) -> bool {
         !self.peers.is_empty() && (self.ovs || self.encap.kind != TunnelKind::Vxlan)
     }
 
     /// Splits the tunnel into one record per link or port. The first record has the tunnel's name.
-    pub fn per_link_records(&self) -> Vec<Self> {
-        if self.is_waiting() {
+    pub fn split_into_record_per_link(&self) -> Vec<Self> {
+        if self.is_waiting_for_absent_hosts() {
             return Vec::new();
         }
         let mut first_link = self.clone();
-        if !self.is_mesh() {
+        if !self.has_bridge_port_per_remote_host() {
             return vec![first_link];
         }
 
@@ -254,22 +258,23 @@ impl TunnelRecord {
         first_link.peers.clear();
         first_link.hosts.clear();
         first_link.paths.clear();
-        let peer_links = self.peers.iter().filter_map(|peer| first_link.copy_for_peer(*peer));
+        let peer_links =
+            self.peers.iter().filter_map(|peer| first_link.build_link_record_for_peer(*peer));
         std::iter::once(first_link.clone()).chain(peer_links).collect()
     }
 
-    /// Returns the `encap` of each of [`Self::per_link_records`], without copying the record.
+    /// Returns the `encap` of each of [`Self::split_into_record_per_link`], without copying the record.
     pub fn per_link_encaps(&self) -> impl Iterator<Item = TunnelEncapParams> {
-        let peers = self.peers.iter().filter(|_| self.is_mesh());
+        let peers = self.peers.iter().filter(|_| self.has_bridge_port_per_remote_host());
         let remotes = std::iter::once(self.encap.remote).chain(peers.copied().map(Some));
         remotes
-            .filter(|_| !self.is_waiting())
+            .filter(|_| !self.is_waiting_for_absent_hosts())
             .map(|remote| TunnelEncapParams { remote, ..self.encap.clone() })
     }
 
     /// Builds the record of the link to `peer`, for a tunnel that has one link per remote host. The
     /// record is a copy of `self` with its own name, remote address and MAC.
-    fn copy_for_peer(&self, peer: IpAddr) -> Option<Self> {
+    fn build_link_record_for_peer(&self, peer: IpAddr) -> Option<Self> {
         let mut link = self.clone();
         link.name = peer_link_name(self.name.as_str(), peer).parse().ok()?;
         link.encap.remote = Some(peer);
@@ -278,7 +283,7 @@ impl TunnelRecord {
         // lowest of its ports' MACs.
         link.mac = self.mac.map(|mac| {
             let seed = format!("{mac} {peer}");
-            if mac.has_bridge_port_prefix() {
+            if mac.is_in_bridge_port_mac_range() {
                 Mac::from_seed_for_bridge_port(seed.as_bytes())
             } else {
                 Mac::from_seed(seed.as_bytes())
@@ -287,7 +292,7 @@ impl TunnelRecord {
         Some(link)
     }
 
-    pub fn current_and_replaced(&self) -> impl Iterator<Item = &Self> {
+    pub fn this_and_replaced_tunnel_record(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.replaces.as_deref())
     }
 
@@ -295,8 +300,9 @@ impl TunnelRecord {
     /// names.
     pub fn has_link(&self, name: &str) -> bool {
         let is_link_to = |peer: &IpAddr| peer_link_name(self.name.as_str(), *peer) == name;
-        !self.is_waiting()
-            && (self.name.as_str() == name || (self.is_mesh() && self.peers.iter().any(is_link_to)))
+        !self.is_waiting_for_absent_hosts()
+            && (self.name.as_str() == name
+                || (self.has_bridge_port_per_remote_host() && self.peers.iter().any(is_link_to)))
     }
 
     /// Returns the recorded VLANs of the tunnel's ports, assuming that the bridge's default VLAN is
@@ -312,16 +318,19 @@ impl TunnelRecord {
         }
 
         let default_pvid = Some(VlanId::DEFAULT);
-        Some(self.vlans.applied_to(PortVlans::from_default_pvid(default_pvid), default_pvid))
+        Some(self.vlans.port_vlans_with_edits_applied(
+            PortVlans::from_default_pvid(default_pvid),
+            default_pvid,
+        ))
     }
 
     /// Returns the part of the owner mark that follows the store's ID, such as `h1/tunnel:wan`.
-    pub fn owner_id(&self) -> String {
+    pub fn host_and_tunnel_part_of_owner_mark(&self) -> String {
         format!("{}/{OWNER_MARK_INFIX}{}", self.host, self.name)
     }
 
     pub fn owner_mark(&self) -> String {
-        format_owner_mark(Some(self.store), &self.owner_id())
+        format_owner_mark(Some(self.store), &self.host_and_tunnel_part_of_owner_mark())
     }
 
     /// Returns the interface group in which the tunnel's link is created.
@@ -330,7 +339,7 @@ impl TunnelRecord {
     /// group. This is needed because the kernel accepts no alias in the message that creates a link
     /// (`rtnl_create_link` in `net/core/rtnetlink.c`), and layer 3 tunnels have no MAC to identify
     /// them.
-    pub fn creation_group(&self) -> u32 {
+    pub fn interface_group_marking_new_link(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
         // The lower 16 bits come from the owner mark, so the group can be computed again from the
         // record.
@@ -350,7 +359,7 @@ impl TunnelRecord {
 
     /// Returns the tunnel's state as shown to users: `active`, `waiting`, `pending` or `removing`.
     pub fn state_label(&self) -> &'static str {
-        if self.is_waiting() && !self.is_unfinished() {
+        if self.is_waiting_for_absent_hosts() && !self.is_unfinished() {
             return "waiting";
         }
         self.as_lifecycle().phase().label("removing")
@@ -368,7 +377,7 @@ impl KeyedRecord for TunnelRecord {
 
     fn host_addresses(&self) -> Vec<HostAddress> {
         let link_id = HostLinkId::new(&self.host, HostLinkKind::Tunnel, &self.name);
-        link_id.to_host_addresses(self.addresses.iter().copied())
+        link_id.pair_ips_with_owning_link(self.addresses.iter().copied())
     }
 }
 
@@ -380,7 +389,7 @@ pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
 }
 
 /// Extracts the tunnel's name from the part of an owner mark that follows the host.
-pub fn parse_name_from_mark(mark_after_host: &str) -> Option<&str> {
+pub fn parse_tunnel_name_from_owner_mark(mark_after_host: &str) -> Option<&str> {
     mark_after_host
         .strip_prefix(OWNER_MARK_INFIX)
         // A slash would mean an attachment's `<TARGET>/<IFNAME>`, whose target merely starts with
@@ -390,14 +399,16 @@ pub fn parse_name_from_mark(mark_after_host: &str) -> Option<&str> {
 
 /// Returns whether an owner mark is a tunnel's, from any host and store. No interface name contains
 /// the colon of `tunnel:`, so attachment marks never match.
-pub fn is_tunnel_mark(mark: &str) -> bool {
-    mark.rsplit('/').next().and_then(parse_name_from_mark).is_some()
+pub fn is_tunnel_owner_mark(mark: &str) -> bool {
+    mark.rsplit('/').next().and_then(parse_tunnel_name_from_owner_mark).is_some()
 }
 
 impl Registry<'_> {
     /// Returns this host's tunnels. Each unreadable record yields a separate error, with the
     /// tunnel's name.
-    pub fn tunnel_record_results(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
+    pub fn list_tunnels_with_decode_errors(
+        &self,
+    ) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
         let prefix = keys::one_host_tunnels_prefix(self.host);
         let name_in_key = |pair: &KeyValue| {
             let name = pair.key.get(prefix.len()..).unwrap_or_default();
@@ -413,13 +424,13 @@ impl Registry<'_> {
 
     /// Returns this host's tunnels, skipping unreadable records.
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
-        self.shared_tunnels().map(Rc::unwrap_or_clone)
+        self.cached_tunnel_records().map(Rc::unwrap_or_clone)
     }
 
     /// Works like [`Registry::tunnels`], but does not copy a snapshot's records.
-    pub fn shared_tunnels(&self) -> Result<Rc<Vec<TunnelRecord>>> {
+    pub fn cached_tunnel_records(&self) -> Result<Rc<Vec<TunnelRecord>>> {
         self.decode_once("tunnel records", || {
-            Ok(self.tunnel_record_results()?.into_iter().flatten().collect())
+            Ok(self.list_tunnels_with_decode_errors()?.into_iter().flatten().collect())
         })
     }
 
@@ -436,19 +447,19 @@ impl Registry<'_> {
     /// Deletes a tunnel's record. The caller must hold the locks of the tunnel and its bridge.
     ///
     /// If this tunnel lowered the bridge's MTU, the saved original MTU passes to another tunnel on
-    /// the bridge, if `find_bridge_mtu_heir` finds one.
+    /// the bridge, if `find_tunnel_to_keep_saved_bridge_mtu` finds one.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut guards = Vec::new();
         // The *heir* is the tunnel that takes over the saved MTU. Its record changes in the same
         // transaction.
-        if let Some(heir) = self.find_bridge_mtu_heir(record)? {
-            guards.push(RecordGuard::new(heir.key(), &heir)?);
+        if let Some(heir) = self.find_tunnel_to_keep_saved_bridge_mtu(record)? {
+            guards.push(RecordUnchangedCondition::new(heir.key(), &heir)?);
             let updated_heir = TunnelRecord { bridge_mtu: record.bridge_mtu, ..heir };
             txn.success.push(Op::put(updated_heir.key(), encode(&updated_heir)?));
         }
 
-        self.commit_with_address_ops(
+        self.commit_record_with_address_entries(
             &guards,
             txn,
             // Going from `record` to no record (`None`) deletes the entries of the tunnel's
@@ -460,7 +471,10 @@ impl Registry<'_> {
 
     /// Returns another tunnel on the same bridge that can take over the bridge's original MTU
     /// (`bridge_mtu`) from `record`, if `record` has saved one.
-    fn find_bridge_mtu_heir(&self, record: &TunnelRecord) -> Result<Option<TunnelRecord>> {
+    fn find_tunnel_to_keep_saved_bridge_mtu(
+        &self,
+        record: &TunnelRecord,
+    ) -> Result<Option<TunnelRecord>> {
         if record.bridge_mtu.is_none() {
             return Ok(None);
         }
@@ -478,12 +492,12 @@ impl Registry<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_name_from_mark;
+    use super::parse_tunnel_name_from_owner_mark;
 
     #[test]
     fn an_attachments_mark_is_not_parsed_as_a_tunnels() {
-        assert_eq!(parse_name_from_mark("tunnel:gre1"), Some("gre1"));
-        assert_eq!(parse_name_from_mark("tunnel:web/eth1"), None);
-        assert_eq!(parse_name_from_mark("web/eth1"), None);
+        assert_eq!(parse_tunnel_name_from_owner_mark("tunnel:gre1"), Some("gre1"));
+        assert_eq!(parse_tunnel_name_from_owner_mark("tunnel:web/eth1"), None);
+        assert_eq!(parse_tunnel_name_from_owner_mark("web/eth1"), None);
     }
 }

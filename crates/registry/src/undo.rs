@@ -8,20 +8,20 @@ use netpipe_base::{Result, ResultExt as _};
 
 /// Returns `stored` without the change from `before` to `written`. A field that somebody else has
 /// set since keeps their value, and a list keeps their additions and removals.
-pub fn revert_own_change<T: Serialize + DeserializeOwned>(
+pub fn record_with_own_change_reverted<T: Serialize + DeserializeOwned>(
     stored: &T,
     written: &T,
     before: &T,
 ) -> Result<T> {
     let revert = || {
         let [stored, written, before] = [stored, written, before].map(serde_json::to_value);
-        serde_json::from_value(revert_value(&stored?, &written?, &before?))
+        serde_json::from_value(json_value_with_own_change_reverted(&stored?, &written?, &before?))
     };
     revert().or_fail_with(|| "cannot restore a record".into())
 }
 
 /// `Null` stands for a field that the record omits.
-fn revert_value(stored: &Value, written: &Value, before: &Value) -> Value {
+fn json_value_with_own_change_reverted(stored: &Value, written: &Value, before: &Value) -> Value {
     if stored == written {
         return before.clone();
     }
@@ -31,7 +31,8 @@ fn revert_value(stored: &Value, written: &Value, before: &Value) -> Value {
     {
         let mut fields = Map::new();
         for key in stored_fields.keys().chain(fields_before.keys()) {
-            let value = revert_value(&stored[key], &written[key], &before[key]);
+            let value =
+                json_value_with_own_change_reverted(&stored[key], &written[key], &before[key]);
             if !value.is_null() {
                 fields.insert(key.clone(), value);
             }
@@ -40,7 +41,9 @@ fn revert_value(stored: &Value, written: &Value, before: &Value) -> Value {
     }
 
     match stored {
-        Value::Array(items) => revert_list(items, as_list(written), as_list(before)).into(),
+        Value::Array(items) => {
+            json_list_with_own_change_reverted(items, as_list(written), as_list(before)).into()
+        }
         _ => stored.clone(),
     }
 }
@@ -49,7 +52,11 @@ fn as_list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn revert_list(stored: &[Value], written: &[Value], before: &[Value]) -> Vec<Value> {
+fn json_list_with_own_change_reverted(
+    stored: &[Value],
+    written: &[Value],
+    before: &[Value],
+) -> Vec<Value> {
     // Whoever has replaced one of the change's items has chosen the list anew.
     let is_replaced = |item: &Value| !before.contains(item) && !stored.contains(item);
     if written.iter().any(is_replaced) {
@@ -66,7 +73,7 @@ fn revert_list(stored: &[Value], written: &[Value], before: &[Value]) -> Vec<Val
 mod tests {
     use serde_json::Value;
 
-    use super::revert_own_change;
+    use super::record_with_own_change_reverted;
 
     #[test]
     fn only_the_own_change_is_reverted() {
@@ -83,7 +90,7 @@ mod tests {
         ] {
             let parse = |text| serde_json::from_str::<Value>(text).unwrap();
             let values = Vec::from_iter(row.split(' ').map(parse));
-            let reverted = revert_own_change(&values[2], &values[1], &values[0]);
+            let reverted = record_with_own_change_reverted(&values[2], &values[1], &values[0]);
             assert_eq!(reverted.unwrap(), values[3], "{row}");
         }
     }

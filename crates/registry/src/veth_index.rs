@@ -26,7 +26,7 @@ pub(super) fn build_update_ops(
     let mut ops = Vec::new();
     if let Some(new_key) = &new_key {
         // An index entry reuses the format of an address record, with only the owner set.
-        let entry = AddressRecord::new_owned_by(&after.owner);
+        let entry = AddressRecord::new_address_record_for_owner(&after.owner);
         ops.push(Op::put(new_key.clone(), encode(&entry)?));
     }
     if old_key != new_key
@@ -65,7 +65,7 @@ impl Registry<'_> {
     }
 
     /// Returns the IDs of the attachments, on all hosts, that are veth pairs between two targets.
-    pub fn list_veth_owners(&self) -> Result<Vec<AttachmentId>> {
+    pub fn list_veth_pair_attachment_ids(&self) -> Result<Vec<AttachmentId>> {
         let pairs = self.kv.get_prefix(&keys::all_veth_peers_prefix())?;
         Ok(pairs
             .iter()

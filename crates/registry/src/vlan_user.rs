@@ -47,7 +47,7 @@ impl VlanUser {
     }
 
     /// Returns the prefixes of the records that can keep this network out of its VLAN.
-    pub fn prefixes_for_network(spec: &NetworkSpec) -> Vec<Vec<u8>> {
+    pub fn key_prefixes_of_possible_vlan_users(spec: &NetworkSpec) -> Vec<Vec<u8>> {
         let mut prefixes = Vec::new();
         if spec.bridge.is_some() && spec.vlan.is_some() {
             prefixes.push(keys::all_docker_networks_prefix());
@@ -58,7 +58,11 @@ impl VlanUser {
 
     /// Returns whether this is in the network's VLAN without belonging there. A network that netpipe
     /// does not route tolerates other containers.
-    pub fn is_stranger_in(&self, name: &NetworkName, spec: &NetworkSpec) -> bool {
+    pub fn is_in_vlan_without_belonging_to_network(
+        &self,
+        name: &NetworkName,
+        spec: &NetworkSpec,
+    ) -> bool {
         let is_in_vlan =
             spec.bridge.as_ref() == Some(&self.segment.link) && spec.vlan == self.segment.vlan;
         is_in_vlan

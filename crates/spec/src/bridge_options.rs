@@ -6,7 +6,7 @@
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
     IfName, LinkKind, LinkSpec, MacArg, Mtu, OvsDatapath, StaticAddress, VlanProtocol,
-    define_options, has_ovs_prefix,
+    define_options, name_starts_with_ovs,
 };
 use netpipe_base::{Error, Result};
 
@@ -49,7 +49,7 @@ impl BridgeOptions {
     /// otherwise `--ovs` or a name that starts with `ovs` selects Open vSwitch.
     pub fn selects_ovs(&self, link: &LinkSpec) -> bool {
         match link.kind {
-            None => self.ovs || has_ovs_prefix(&link.name),
+            None => self.ovs || name_starts_with_ovs(&link.name),
             Some(kind) => kind == LinkKind::Ovs,
         }
     }
@@ -92,7 +92,7 @@ impl BridgeOptions {
 
     /// Validates the options, and converts them into the form in which a topology file declares the
     /// bridge `link`.
-    pub fn into_bridge_item(self, link: &LinkSpec) -> Result<BridgeItem> {
+    pub fn into_validated_topology_bridge(self, link: &LinkSpec) -> Result<BridgeItem> {
         self.validate_for_bridge(link)?;
         Ok(BridgeItem {
             // Options have no position in a file. The parser of topology files fills this in.

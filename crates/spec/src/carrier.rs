@@ -28,7 +28,7 @@ impl NetworkSpec {
     /// Gives each meaning one spelling, so that equal networks compare equal: in a tenant's VLAN,
     /// `--layer2` is the fabric, and any other VLAN is the trunk's without saying so.
     #[must_use]
-    pub fn with_normalised_carrier(mut self) -> Self {
+    pub fn with_normalised_fabric_or_trunk_option(mut self) -> Self {
         let names_trunk = self.carried_by == Some(CarriedBy::Trunk);
         if self.is_tenant_vlan() && self.layer2 && !names_trunk {
             self.layer2 = false;
@@ -40,7 +40,7 @@ impl NetworkSpec {
     }
 
     /// Checks a normalised carrier.
-    pub(super) fn check_carrier(&self) -> Result<()> {
+    pub(super) fn check_fabric_or_trunk_option(&self) -> Result<()> {
         let (message, hint) = match self.carried_by {
             None => return Ok(()),
             Some(_) if self.vlan.is_none() => {

@@ -138,7 +138,7 @@ impl DeclaredNetworkResources {
         *spec = request.spec;
         // Without a tenant, nothing else supplies the subnet that the service may have left open.
         if self.implies_tenant && spec.tenant.is_none() {
-            *spec = spec.merged_over(recorded);
+            *spec = spec.with_omitted_options_from_recorded(recorded);
         }
     }
 

@@ -40,13 +40,13 @@ impl FromStr for TenantExitSelector {
             .split(',')
             .map(|item| Self::parse_link_or_address(item.trim()))
             .collect::<Result<Vec<_>>>()?;
-        Self::merge_all(exits)?
+        Self::merge_all_exit_selectors(exits)?
             .ok_or_else(|| invalid_value_error(text, "an exit", EXIT_SYNTAX_HINT))
     }
 }
 
 impl TenantExitSelector {
-    pub fn merge_all(exits: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
+    pub fn merge_all_exit_selectors(exits: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
         let mut exits = exits.into_iter();
         let Some(first) = exits.next() else {
             return Ok(None);

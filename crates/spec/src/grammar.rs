@@ -72,14 +72,14 @@ pub fn find_similar_name<'n>(
     let (distance, closest_name) = names
         .into_iter()
         .filter(|name| name.len() <= MAX_SUGGESTED_NAME_BYTES)
-        .map(|name| (distance_to_name(&input, name), name))
+        .map(|name| (edit_distance_to_name(&input, name), name))
         .min()?;
     (distance <= max_distance).then_some(closest_name)
 }
 
 /// Returns the number of edits between `lowercase_input` and `name`, ignoring the name's case. An
 /// input that is one of several words of the name counts as a single edit.
-fn distance_to_name(lowercase_input: &str, name: &str) -> usize {
+fn edit_distance_to_name(lowercase_input: &str, name: &str) -> usize {
     const WORD_SEPARATORS: [char; 3] = ['-', '_', '.'];
     const DISTANCE_OF_WORD_MATCH: usize = 1;
 

@@ -24,7 +24,7 @@ pub enum Guard {
 }
 
 impl Guard {
-    pub fn removal_option(self) -> &'static str {
+    pub fn cli_option_that_removes_guard(self) -> &'static str {
         match self {
             Self::In => "--no-in",
             Self::Out => "--no-out",
@@ -85,13 +85,13 @@ impl GuardSetters {
         self.0.get(&guard)
     }
 
-    pub fn has_setter_besides(&self, setter: &GuardSetter) -> bool {
+    pub fn is_any_guard_set_by_someone_else(&self, setter: &GuardSetter) -> bool {
         self.0.values().any(|other| other != setter)
     }
 
     /// Notes that `setter` has named a guard. Files and hooks are repeated all the time, so they do
     /// not take over another's guard by naming the value that it has.
-    pub fn note_named(&mut self, guard: Guard, setter: &GuardSetter, has_changed: bool) {
+    pub fn record_who_set_guard(&mut self, guard: Guard, setter: &GuardSetter, has_changed: bool) {
         if has_changed || *setter == GuardSetter::Command || self.get(guard).is_none() {
             self.0.insert(guard, setter.clone());
         }
@@ -101,7 +101,11 @@ impl GuardSetters {
         self.0.remove(&guard);
     }
 
-    pub fn decide_omitted(&self, guard: Guard, requester: &GuardSetter) -> OmittedGuardAction {
+    pub fn decide_keep_remove_or_refuse_omitted_guard(
+        &self,
+        guard: Guard,
+        requester: &GuardSetter,
+    ) -> OmittedGuardAction {
         if *requester == GuardSetter::Command {
             OmittedGuardAction::Refuse
         } else if self.get(guard) == Some(requester) {
@@ -120,7 +124,7 @@ pub fn omitted_guards_error(subject: &str, guards: &[(Guard, String)]) -> Error 
     };
     let names = join(" and ", |(guard, _)| guard.to_string());
     let keeping = join(" ", |(_, option)| option.clone());
-    let removing = join(" ", |(guard, _)| guard.removal_option().into());
+    let removing = join(" ", |(guard, _)| guard.cli_option_that_removes_guard().into());
     let pronoun = if guards.len() == 1 { "it" } else { "them" };
 
     Error::conflict(format!("--exact would remove {names} of {subject}"))

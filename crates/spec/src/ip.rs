@@ -15,7 +15,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
         // would be bad advice, because `10.0.0.0` names a subnet and not a host.
         let bare_ip = text.split_once('/').and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
         let hint = match bare_ip {
-            Some(ip) if !looks_like_subnet(ip) => {
+            Some(ip) if !looks_like_subnet_base_address(ip) => {
                 format!("it takes no prefix length here: write {ip}")
             }
             _ => "write it as 10.0.0.1 or fd00::1".to_owned(),
@@ -47,7 +47,7 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
 /// address that looks like a subnet, such as `10.1.0.0`, is rejected.
 pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
-        Ok(ip) if !looks_like_subnet(ip) => Ok(ip.into()),
+        Ok(ip) if !looks_like_subnet_base_address(ip) => Ok(ip.into()),
         _ => parse_subnet(text),
     }
 }
@@ -83,7 +83,7 @@ pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
 
 /// Returns whether `ip` ends in a zero octet (IPv4) or in 64 zero bits (IPv6), as the address of a
 /// subnet such as `10.1.0.0` does.
-fn looks_like_subnet(ip: IpAddr) -> bool {
+fn looks_like_subnet_base_address(ip: IpAddr) -> bool {
     ip == guess_subnet_of_bare_ip(ip).network()
 }
 

@@ -91,7 +91,7 @@ pub use ifname::IfName;
 pub use ip::{default_route_prefix, parse_ip, parse_subnet, parse_subnet_or_host_destination};
 pub use ipoib::{IpoibMode, IpoibOptions, Pkey};
 pub use labels::{ComposeIdentity, ContainerLabels, ServiceExposureLabels};
-pub use link::{BridgeOrPortFlag, LinkArg, LinkKind, LinkSpec, has_ovs_prefix};
+pub use link::{BridgeOrPortFlag, LinkArg, LinkKind, LinkSpec, name_starts_with_ovs};
 pub use link_config::{AttachLinkArgs, AttachLinkOptions, AttachmentDiff, option_samples};
 pub use listed_name::{AttachmentSearchTerm, AttachmentSelectorArg};
 pub use mac::{Mac, MacArg};

@@ -52,7 +52,7 @@ impl FromStr for LinkArg {
             return Ok(Self::Link(LinkSpec { kind: Some(LinkKind::Dummy), name: text.parse()? }));
         }
 
-        text.parse().map(Self::Link).map_err(|error| hint_at_network_prefix(error, text))
+        text.parse().map(Self::Link).map_err(|error| add_hint_to_write_net_colon_name(error, text))
     }
 }
 
@@ -76,7 +76,7 @@ fn reject_target_given_as_link(text: &str) -> Result<()> {
 
 /// Adds the hint to write `net:<NAME>` if `text` is no valid link name but could name a network.
 /// Network names may be longer than the 15 bytes of an interface name.
-fn hint_at_network_prefix(error: Error, text: &str) -> Error {
+fn add_hint_to_write_net_colon_name(error: Error, text: &str) -> Error {
     match text.parse::<NetworkName>() {
         Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),
         Err(_) => error,
@@ -151,14 +151,14 @@ impl LinkKind {
     /// Returns whether the target's interface is a veth end whose peer is on the host, so that
     /// deleting the host end deletes both. Interfaces of other kinds must be marked, looked up and
     /// deleted inside the target.
-    pub fn has_host_end(self) -> bool {
+    pub fn is_kind_with_veth_end_on_host(self) -> bool {
         matches!(self, Self::Bridge | Self::Ovs)
     }
 }
 
 /// Returns whether the name starts with `ovs`. As in pipework, a new bridge with such a name is an
 /// Open vSwitch bridge.
-pub fn has_ovs_prefix(name: &IfName) -> bool {
+pub fn name_starts_with_ovs(name: &IfName) -> bool {
     name.as_str().starts_with("ovs")
 }
 

@@ -226,7 +226,7 @@ impl AttachLinkOptions {
         Ok(())
     }
 
-    pub fn names_access_lists(&self) -> bool {
+    pub fn sets_or_clears_access_lists(&self) -> bool {
         self.inbound.is_some() || self.outbound.is_some() || self.no_in || self.no_out
     }
 
@@ -258,7 +258,7 @@ impl AttachLinkOptions {
                 .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
         };
         if let Some(kind) = kind
-            && !kind.has_host_end()
+            && !kind.is_kind_with_veth_end_on_host()
         {
             return unsupported(&format!("a {kind} link"));
         }
@@ -266,7 +266,7 @@ impl AttachLinkOptions {
             return unsupported("a trunk");
         }
 
-        if self.sysctls.iter().any(|sysctl| self.randomises_link_local(sysctl)) {
+        if self.sysctls.iter().any(|sysctl| self.may_sysctl_randomise_ipv6_link_local(sysctl)) {
             let message = "port security would block a random or stable-privacy link-local address";
             return Err(Error::usage(message).with_hint("omit addr_gen_mode and stable_secret"));
         }
@@ -276,7 +276,7 @@ impl AttachLinkOptions {
     /// Returns whether `sysctl` may give the interface a link-local address that is not derived
     /// from its MAC. Only keys for `all`, `default` and the name given with `--ifname` are
     /// considered.
-    fn randomises_link_local(&self, sysctl: &Sysctl) -> bool {
+    fn may_sysctl_randomise_ipv6_link_local(&self, sysctl: &Sysctl) -> bool {
         let mut devices = vec!["all", "default"];
         devices.extend(self.ifname.as_ref().map(IfName::as_str));
         let has_key = |key: &str| {
@@ -328,19 +328,23 @@ impl AttachmentDiff {
     /// Compares a request with the `actual` options of an existing attachment, and adds the
     /// conflicts and extras.
     pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
-        self.add_differing_values(request, actual);
-        self.add_missing_settings(request, actual);
-        self.add_unrequested_settings(request, actual);
+        self.add_conflicts_for_differing_options(request, actual);
+        self.add_conflicts_for_missing_settings(request, actual);
+        self.add_unrequested_settings_to_diff(request, actual);
     }
 
-    fn add_differing_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+    fn add_conflicts_for_differing_options(
+        &mut self,
+        request: &AttachRequest,
+        actual: &AttachLinkOptions,
+    ) {
         self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
         self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
-        self.add_differing_ipoib_values(&request.ipoib_options(), &actual.ipoib_options());
+        self.add_ipoib_option_conflicts(&request.ipoib_options(), &actual.ipoib_options());
         if both_are_veth(request, actual) {
-            self.add_differing_peer_values(request, actual);
+            self.add_veth_peer_option_conflicts(request, actual);
         }
-        self.add_differing_dhcp_values(&request.dhcp_options(), &actual.dhcp_options());
+        self.add_dhcp_option_conflicts(&request.dhcp_options(), &actual.dhcp_options());
         self.add_conflict_if_different(
             "host interface",
             &request.host_ifname,
@@ -349,16 +353,20 @@ impl AttachmentDiff {
         );
         self.add_conflict_if_different("network", &request.network, &actual.network, "none");
         self.add_conflict_if_different("metric", &request.metric, &actual.metric, "the default");
-        self.add_differing_vlans_and_mode(request, actual);
+        self.add_vlan_and_mode_conflicts(request, actual);
     }
 
-    fn add_differing_ipoib_values(&mut self, requested: &IpoibOptions, actual: &IpoibOptions) {
+    fn add_ipoib_option_conflicts(&mut self, requested: &IpoibOptions, actual: &IpoibOptions) {
         let unset = "the parent's";
         self.add_conflict_if_different("partition", &requested.pkey, &actual.pkey, unset);
         self.add_conflict_if_different("mode", &requested.mode, &actual.mode, unset);
     }
 
-    fn add_differing_peer_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+    fn add_veth_peer_option_conflicts(
+        &mut self,
+        request: &AttachRequest,
+        actual: &AttachLinkOptions,
+    ) {
         self.add_conflict_if_different(
             "other end",
             &request.peer_ifname,
@@ -375,7 +383,7 @@ impl AttachmentDiff {
 
     /// Compares the client ID and the host name that the DHCP client sends. Messages call the
     /// default "the owner's", because it is derived from the target that owns the interface.
-    fn add_differing_dhcp_values(&mut self, requested: &DhcpOptions, actual: &DhcpOptions) {
+    fn add_dhcp_option_conflicts(&mut self, requested: &DhcpOptions, actual: &DhcpOptions) {
         let unset = "the owner's";
         self.add_conflict_if_different(
             "DHCP client id",
@@ -393,11 +401,7 @@ impl AttachmentDiff {
 
     /// Compares the VLAN, the macvlan or ipvlan mode, and the outer VLAN (`--svlan`), which messages
     /// call the provider's VLAN.
-    fn add_differing_vlans_and_mode(
-        &mut self,
-        request: &AttachRequest,
-        actual: &AttachLinkOptions,
-    ) {
+    fn add_vlan_and_mode_conflicts(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         let vlan = request.port_vlan();
         self.add_conflict_if_different("VLAN", &vlan, &actual.port_vlan(), "none");
         self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
@@ -412,7 +416,7 @@ impl AttachmentDiff {
     }
 
     #[rustfmt::skip] // One line for each comparison.
-    fn add_missing_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+    fn add_conflicts_for_missing_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         // Unlike most flags, `--no-register` has to agree in both directions.
         self.add_conflict_if(request.no_register && !actual.no_register, "its addresses are registered");
         self.add_conflict_if(actual.no_register && !request.no_register, "its addresses are not registered");
@@ -437,34 +441,34 @@ impl AttachmentDiff {
     }
 
     #[rustfmt::skip] // One line for each comparison.
-    pub fn add_unrequested_list_items(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
-        self.add_unrequested_as_extras(&request.routes, &actual.routes, "it has the route {}");
-        self.add_unrequested_as_extras(&request.publish, &actual.publish, "it publishes {}");
-        self.add_unrequested_as_extras(&request.aliases, &actual.aliases, "it has the alias `{}`");
-        self.add_unrequested_as_extras(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
-        self.add_unrequested_as_extras(&request.source_macs, &actual.source_macs, "it accepts frames from {}");
+    pub fn add_unrequested_list_items_to_diff(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        self.add_diff_message_per_unrequested_item(&request.routes, &actual.routes, "it has the route {}");
+        self.add_diff_message_per_unrequested_item(&request.publish, &actual.publish, "it publishes {}");
+        self.add_diff_message_per_unrequested_item(&request.aliases, &actual.aliases, "it has the alias `{}`");
+        self.add_diff_message_per_unrequested_item(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
+        self.add_diff_message_per_unrequested_item(&request.source_macs, &actual.source_macs, "it accepts frames from {}");
         if both_are_veth(request, actual) {
-            self.add_unrequested_as_extras(&request.peer_addresses, &actual.peer_addresses, "its other end has the address {}");
+            self.add_diff_message_per_unrequested_item(&request.peer_addresses, &actual.peer_addresses, "its other end has the address {}");
         }
     }
 
     #[rustfmt::skip] // One line for each comparison.
-    fn add_unrequested_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
-        self.add_unrequested_list_items(request, actual);
-        self.add_unrequested_default_routes(request, actual);
+    fn add_unrequested_settings_to_diff(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        self.add_unrequested_list_items_to_diff(request, actual);
+        self.add_unrequested_default_routes_to_diff(request, actual);
 
         // A request for a different VLAN has been reported as a conflict already.
         if request.port_vlan().is_none() {
-            self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
+            self.add_diff_message_per_unrequested_item(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
         }
-        self.add_extra_if(actual.host_shim && !request.host_shim, "it has a host shim");
+        self.add_unrequested_setting_message_if(actual.host_shim && !request.host_shim, "it has a host shim");
         if request.wants_port_security().is_none() {
-            self.add_extra_if(actual.port_security, "it has port security");
-            self.add_extra_if(actual.no_port_security, "it is exempt from port security");
+            self.add_unrequested_setting_message_if(actual.port_security, "it has port security");
+            self.add_unrequested_setting_message_if(actual.no_port_security, "it is exempt from port security");
         }
     }
 
-    fn add_unrequested_default_routes(
+    fn add_unrequested_default_routes_to_diff(
         &mut self,
         request: &AttachRequest,
         actual: &AttachLinkOptions,
@@ -478,15 +482,18 @@ impl AttachmentDiff {
         // `--default-route` accepts whichever default route the attachment has. Without it,
         // gateways that the request does not name are extras.
         if !request.default_route {
-            self.add_unrequested_as_extras(
+            self.add_diff_message_per_unrequested_item(
                 &request.all_gateways(),
                 &actual.gateways,
                 "it has a default route via {}",
             );
-            self.add_extra_if(actual.default_route, "it has a default route");
+            self.add_unrequested_setting_message_if(actual.default_route, "it has a default route");
         }
         let has_unrequested_metric = actual.metric.is_some() && request.metric.is_none();
-        self.add_extra_if(has_unrequested_metric, "its default route has a metric");
+        self.add_unrequested_setting_message_if(
+            has_unrequested_metric,
+            "its default route has a metric",
+        );
     }
 
     /// Adds a conflict if a value is requested and differs from the actual value. `text_if_unset`
@@ -515,7 +522,7 @@ impl AttachmentDiff {
         }
     }
 
-    pub fn add_extra_if(&mut self, applies: bool, message: &str) {
+    pub fn add_unrequested_setting_message_if(&mut self, applies: bool, message: &str) {
         if applies {
             self.extras.push(message.into());
         }
@@ -534,7 +541,7 @@ impl AttachmentDiff {
 
     /// Adds an extra for each item that the attachment has but the request lacks. The item replaces
     /// `{}` in the message.
-    pub fn add_unrequested_as_extras<T: PartialEq + Display>(
+    pub fn add_diff_message_per_unrequested_item<T: PartialEq + Display>(
         &mut self,
         requested: &[T],
         actual: &[T],

@@ -43,14 +43,14 @@ impl Mac {
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])
     }
 
-    pub fn has_bridge_port_prefix(self) -> bool {
+    pub fn is_in_bridge_port_mac_range(self) -> bool {
         self.0.starts_with(&[0xfe, 0xff])
     }
 
     /// Derives the MAC for pipework's `U:string`: `02` followed by the first ten hex digits of
     /// `echo $string | md5sum` (the MACADDR case of the pipework script). Like the shell and
     /// `echo`, this collapses whitespace and appends a newline before hashing.
-    pub fn from_unique_string(text: &str) -> Self {
+    pub fn derive_pipework_mac_from_string(text: &str) -> Self {
         let words: Vec<_> = text.split_ascii_whitespace().collect();
         Self::from_seed(format!("{}\n", words.join(" ")).as_bytes())
     }
@@ -135,7 +135,7 @@ impl FromStr for MacArg {
             Some(seed) if seed.len() > MAX_SEED_BYTES => {
                 Err(Error::usage("the string after `U:` is longer than 4096 bytes"))
             }
-            Some(seed) => Ok(Self(Mac::from_unique_string(seed))),
+            Some(seed) => Ok(Self(Mac::derive_pipework_mac_from_string(seed))),
             None => text.parse().map(Self),
         }
     }

@@ -101,7 +101,7 @@ impl NetworkSpec {
         self.is_managed() || self.default_route
     }
 
-    pub(super) fn check_managed_options(&self) -> Result<()> {
+    pub(super) fn check_managed_network_options(&self) -> Result<()> {
         self.check_tenant_and_nat_options()?;
         if self.is_managed() {
             self.check_managed_subnets()?;

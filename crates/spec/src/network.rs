@@ -98,14 +98,14 @@ pub struct NetworkSpec {
 
 impl NetworkSpec {
     pub fn validated(mut self) -> Result<Self> {
-        self = self.with_normalised_carrier();
-        self.check_carrier()?;
+        self = self.with_normalised_fabric_or_trunk_option();
+        self.check_fabric_or_trunk_option()?;
         self.check_parent()?;
         if self.vlan.is_some() && self.host_link().is_none() {
             return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
 
-        self.check_list_lengths()?;
+        self.check_subnet_and_range_count_limits()?;
         self.check_subnets()?;
         for (index, gateway) in self.gateways.iter().enumerate() {
             self.check_gateway(*gateway, &self.gateways[..index])?;
@@ -127,14 +127,14 @@ impl NetworkSpec {
             );
         }
 
-        self.check_managed_options()?;
-        self.check_own_routers()?;
+        self.check_managed_network_options()?;
+        self.check_customers_own_router_options()?;
         self.default_access_lists().check_enforceable(&"the network", &self)?;
         Ok(self)
     }
 
     /// Bounds the other checks, which compare the entries of these lists in pairs.
-    fn check_list_lengths(&self) -> Result<()> {
+    fn check_subnet_and_range_count_limits(&self) -> Result<()> {
         const MAX_SUBNETS: usize = 256;
         const MAX_RANGES: usize = 16_384;
 
@@ -280,12 +280,12 @@ validated_string_type! {
 }
 
 impl NetworkName {
-    /// The length to which [`Self::parse_or_shorten`] shortens a name.
+    /// The length to which [`Self::parse_name_shortening_if_too_long`] shortens a name.
     pub const MAX_BYTES: usize = MAX_NAME_BYTES;
 
     /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
     /// suffix with its hash, so that long names stay distinct and all hosts derive the same name.
-    pub fn parse_or_shorten(text: &str) -> Result<Self> {
+    pub fn parse_name_shortening_if_too_long(text: &str) -> Result<Self> {
         if text.len() <= MAX_NAME_BYTES {
             return text.parse();
         }
@@ -300,7 +300,7 @@ impl NetworkName {
 
     /// Returns the network that attachments to `link` join by default. Each VLAN gets a separate
     /// network, such as `br0.10`, because different VLANs may reuse the same addresses.
-    pub fn default_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
+    pub fn default_network_name_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
         match vlan {
             None => Self(link.as_str().to_owned()),
             Some(id) => Self(format!("{link}.{id}")),
@@ -309,11 +309,11 @@ impl NetworkName {
 
     /// Returns `<LINK>@`, the name of the address space that holds the hosts' own IP addresses on
     /// the interface `link`.
-    pub fn for_host_addresses(link: &IfName) -> Self {
+    pub fn address_space_name_for_host_ips(link: &IfName) -> Self {
         Self(format!("{link}@"))
     }
 
-    pub fn is_for_host_addresses(&self) -> bool {
+    pub fn is_address_space_of_host_ips(&self) -> bool {
         self.0.ends_with('@')
     }
 

@@ -8,7 +8,7 @@ impl NetworkSpec {
         [Guard::In, Guard::Out, Guard::PortSecurity, Guard::Internal, Guard::Exit];
 
     /// Gives a guard the value that it has in `source`, which may be none.
-    pub fn copy_guard(&mut self, guard: Guard, source: &Self) {
+    pub fn copy_guard_option_from_other_spec(&mut self, guard: Guard, source: &Self) {
         match guard {
             Guard::In => self.inbound.clone_from(&source.inbound),
             Guard::Out => self.outbound.clone_from(&source.outbound),
@@ -19,42 +19,46 @@ impl NetworkSpec {
         }
     }
 
-    fn with_only_guard(&self, guard: Guard) -> Self {
+    fn default_spec_with_one_guard_option(&self, guard: Guard) -> Self {
         let mut spec = Self::default();
-        spec.copy_guard(guard, self);
+        spec.copy_guard_option_from_other_spec(guard, self);
         spec
     }
 
     #[must_use]
-    pub fn without_guards(&self) -> Self {
+    pub fn without_security_guard_options(&self) -> Self {
         let mut spec = self.clone();
         for guard in Self::GUARDS {
-            spec.copy_guard(guard, &Self::default());
+            spec.copy_guard_option_from_other_spec(guard, &Self::default());
         }
         spec
     }
 
-    pub fn has_same_guard(&self, guard: Guard, other: &Self) -> bool {
-        self.with_only_guard(guard) == other.with_only_guard(guard)
+    pub fn has_same_value_for_guard_option(&self, guard: Guard, other: &Self) -> bool {
+        self.default_spec_with_one_guard_option(guard)
+            == other.default_spec_with_one_guard_option(guard)
     }
 
     pub fn has_guard(&self, guard: Guard) -> bool {
-        !self.has_same_guard(guard, &Self::default())
+        !self.has_same_value_for_guard_option(guard, &Self::default())
     }
 
-    pub fn list_guards(&self) -> impl Iterator<Item = Guard> {
+    pub fn list_security_guards_that_are_set(&self) -> impl Iterator<Item = Guard> {
         Self::GUARDS.into_iter().filter(|guard| self.has_guard(*guard))
     }
 
     /// Returns whether the guard is the access list `any`, which protects nothing.
-    pub fn allows_everything(&self, guard: Guard) -> bool {
-        let lists = self.with_only_guard(guard).default_access_lists();
-        let mut texts = lists.text_by_direction().into_iter();
+    pub fn is_guard_an_allow_any_access_list(&self, guard: Guard) -> bool {
+        let lists = self.default_spec_with_one_guard_option(guard).default_access_lists();
+        let mut texts = lists.format_access_list_per_direction().into_iter();
         texts.any(|(_, text)| text.as_deref() == Some("any"))
     }
 
     /// Formats the option that sets the guard as it is, such as `--in none`.
     pub fn format_guard_option(&self, guard: Guard) -> String {
-        format_as_shell_options(&NetworkAddOptions::from(self.with_only_guard(guard))).to_string()
+        format_as_shell_options(&NetworkAddOptions::from(
+            self.default_spec_with_one_guard_option(guard),
+        ))
+        .to_string()
     }
 }

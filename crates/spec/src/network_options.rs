@@ -123,7 +123,7 @@ impl NetworkAddOptions {
             nat: self.nat,
             inbound: self.inbound,
             outbound: self.outbound,
-            exit: TenantExitSelector::merge_all(self.exit)?,
+            exit: TenantExitSelector::merge_all_exit_selectors(self.exit)?,
         };
         Ok(NetworkRequest {
             spec,
@@ -137,7 +137,7 @@ impl NetworkAddOptions {
 impl From<NetworkSpec> for NetworkAddOptions {
     fn from(spec: NetworkSpec) -> Self {
         Self {
-            default_route: DefaultRouteArg::list_from_spec(&spec),
+            default_route: DefaultRouteArg::default_route_args_of_network(&spec),
             tenant: spec.tenant,
             internal: spec.internal,
             layer2: spec.layer2,
@@ -173,7 +173,7 @@ impl NetworkSpec {
     /// Returns these options, with those of `recorded` that they omit, except for its guards. The
     /// gateways and ranges of a subnet go with that subnet.
     #[must_use]
-    pub fn merged_over(&self, recorded: &Self) -> Self {
+    pub fn with_omitted_options_from_recorded(&self, recorded: &Self) -> Self {
         let mut merged = Self {
             bridge: self.bridge.clone().or_else(|| recorded.bridge.clone()),
             vlan: self.vlan.or(recorded.vlan),
@@ -208,22 +208,25 @@ impl NetworkSpec {
                 ranges.retain(|range| is_in_subnet(range.first) || is_in_subnet(range.last));
             }
         }
-        merged.merge_own_routers(self, recorded);
-        merged.with_normalised_carrier()
+        merged.merge_own_router_default_route_options(self, recorded);
+        merged.with_normalised_fabric_or_trunk_option()
     }
 
     /// Takes the `recorded` order for each list that has the same entries, and whose order has no
     /// meaning. That of subnets, ranges, DNS servers and exits is a preference.
-    pub fn keep_order_of(&mut self, recorded: &Self) {
-        fn keep_order<T: Clone + Ord>(list: &mut Vec<T>, recorded: &[T]) {
+    pub fn adopt_recorded_order_of_equal_lists(&mut self, recorded: &Self) {
+        fn adopt_recorded_order_if_same_entries<T: Clone + Ord>(list: &mut Vec<T>, recorded: &[T]) {
             if BTreeSet::from_iter(&*list) == BTreeSet::from_iter(recorded) {
                 *list = recorded.to_vec();
             }
         }
 
-        keep_order(&mut self.exclude, &recorded.exclude);
-        keep_order(&mut self.gateways, &recorded.gateways);
-        keep_order(&mut self.default_route_via, &recorded.default_route_via);
+        adopt_recorded_order_if_same_entries(&mut self.exclude, &recorded.exclude);
+        adopt_recorded_order_if_same_entries(&mut self.gateways, &recorded.gateways);
+        adopt_recorded_order_if_same_entries(
+            &mut self.default_route_via,
+            &recorded.default_route_via,
+        );
     }
 
     pub fn describe_differences(&self, desired: &Self) -> Vec<String> {

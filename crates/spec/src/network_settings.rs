@@ -73,7 +73,7 @@ impl NetworkSpec {
         for (index, server) in self.dns.iter().enumerate() {
             let (problem, hint) = if self.dns[..index].contains(server) {
                 ("is given twice", "omit one")
-            } else if !is_remote_unicast(*server) {
+            } else if !is_routable_unicast_ip(*server) {
                 (
                     "is no address that a container can query",
                     "specify the server's address in a network",
@@ -92,7 +92,7 @@ impl NetworkSpec {
     }
 }
 
-fn is_remote_unicast(ip: IpAddr) -> bool {
+fn is_routable_unicast_ip(ip: IpAddr) -> bool {
     ip == ip.to_canonical()
         && ip != IpAddr::from([u8::MAX; 4])
         && !ip.is_unspecified()

@@ -161,7 +161,7 @@ impl AttachLinkOptions {
     }
 
     /// Returns the first given option that applies only to a macvlan or ipvlan.
-    fn first_subinterface_option(&self) -> Option<&'static str> {
+    fn first_macvlan_or_ipvlan_option_given(&self) -> Option<&'static str> {
         if self.nic_mode().is_some() {
             Some("--mode")
         } else if self.svlan.is_some() {
@@ -174,7 +174,7 @@ impl AttachLinkOptions {
     }
 
     fn reject_subinterface_options(&self, kind: LinkKind) -> Result<()> {
-        let Some(option) = self.first_subinterface_option() else {
+        let Some(option) = self.first_macvlan_or_ipvlan_option_given() else {
             return Ok(());
         };
         Err(Error::usage(format!(

@@ -295,7 +295,7 @@ impl DriverOptions {
     }
 
     /// Returns the name of the first option of `T` that is present, in declaration order.
-    pub fn first_present_key<T: SettableOptions>(&self) -> Option<String> {
+    pub fn first_given_option_name<T: SettableOptions>(&self) -> Option<String> {
         let command = T::augment_args(Command::new("netpipe"));
         let mut keys = command.get_arguments().filter_map(Arg::get_long);
         keys.find(|key| self.has(key)).map(Into::into)
@@ -307,22 +307,26 @@ impl DriverOptions {
         // clap is not given the engine's values, so conflicts between them have to be checked here.
         let command =
             T::augment_args(Command::new("netpipe")).mut_args(|arg| self.ignore_env_if_given(arg));
-        self.check_conflicts(&command)?;
+        self.check_mutually_exclusive_options(&command)?;
 
         let mut options: T = read_defaults_and_env(&command)?;
         for arg in command.get_arguments() {
-            self.take_value_into(&mut options, arg)?;
+            self.move_option_value_into_struct(&mut options, arg)?;
         }
         Ok(options)
     }
 
     fn ignore_env_if_given(&self, arg: Arg) -> Arg {
-        if self.has_arg(&arg) { arg.env(None::<&str>) } else { arg }
+        if self.is_clap_option_given(&arg) { arg.env(None::<&str>) } else { arg }
     }
 
     /// Removes the engine's value for `arg`, if any, and stores it in `options`. An empty list counts
     /// as not given.
-    fn take_value_into(&mut self, options: &mut impl SettableOptions, arg: &Arg) -> Result<()> {
+    fn move_option_value_into_struct(
+        &mut self,
+        options: &mut impl SettableOptions,
+        arg: &Arg,
+    ) -> Result<()> {
         let key = arg.get_long().unwrap_or_default();
         let Some(value) = &self.remove(key) else {
             return Ok(());
@@ -333,14 +337,16 @@ impl DriverOptions {
         options.set_option(arg, &mut JsonOptionValue { arg, key, value })
     }
 
-    fn has_arg(&self, arg: &Arg) -> bool {
+    fn is_clap_option_given(&self, arg: &Arg) -> bool {
         arg.get_long().is_some_and(|key| self.has(key))
     }
 
-    fn check_conflicts(&self, command: &Command) -> Result<()> {
-        for arg in command.get_arguments().filter(|arg| self.has_arg(arg)) {
+    fn check_mutually_exclusive_options(&self, command: &Command) -> Result<()> {
+        for arg in command.get_arguments().filter(|arg| self.is_clap_option_given(arg)) {
             let conflicting_args = command.get_arg_conflicts_with(arg);
-            if let Some(other) = conflicting_args.into_iter().find(|other| self.has_arg(other)) {
+            if let Some(other) =
+                conflicting_args.into_iter().find(|other| self.is_clap_option_given(other))
+            {
                 let key = arg.get_long().unwrap_or_default();
                 let other_key = other.get_long().unwrap_or_default();
                 let message = format!("the option `{key}` cannot be used with `{other_key}`");

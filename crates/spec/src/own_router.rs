@@ -23,7 +23,7 @@ pub enum DefaultRouteArg {
 }
 
 impl DefaultRouteArg {
-    pub(crate) fn list_from_spec(spec: &NetworkSpec) -> Vec<Self> {
+    pub(crate) fn default_route_args_of_network(spec: &NetworkSpec) -> Vec<Self> {
         let routers = spec.default_route_via.iter().copied();
         let flag = spec.default_route.then_some(Self::ViaGateway(true));
         routers.map(Self::ViaOwnRouter).chain(flag).collect()
@@ -59,7 +59,11 @@ impl NetworkSpec {
     }
 
     /// Returns whether a container with these `addresses` gets `ip` as its gateway from the network.
-    pub fn gives_gateway(&self, ip: IpAddr, addresses: &[IpNetwork]) -> bool {
+    pub fn is_ip_gateway_for_container_addresses(
+        &self,
+        ip: IpAddr,
+        addresses: &[IpNetwork],
+    ) -> bool {
         if self.default_route_via.is_empty() {
             return self.gateways.contains(&ip);
         }
@@ -68,7 +72,7 @@ impl NetworkSpec {
     }
 
     /// Returns the own routers. In a VLAN without a tenant, they are the gateways of `--default-route`.
-    pub fn list_own_routers(&self) -> &[IpAddr] {
+    pub fn list_customers_own_router_ips(&self) -> &[IpAddr] {
         if self.is_vlan_without_tenant() && self.default_route {
             &self.gateways
         } else {
@@ -81,7 +85,7 @@ impl NetworkSpec {
     }
 
     /// Returns whether this VLAN gets a tenant in `new`, and stays where it is. No link then changes.
-    pub fn gains_tenant_in_place(&self, new: &Self) -> bool {
+    pub fn is_same_vlan_gaining_tenant(&self, new: &Self) -> bool {
         self.is_vlan_without_tenant()
             && new.tenant.is_some()
             && (&self.bridge, self.vlan) == (&new.bridge, new.vlan)
@@ -89,17 +93,17 @@ impl NetworkSpec {
 
     /// Lets `--gateway IP --default-route` keep meaning the own router of `recorded`, although the
     /// network has a tenant now. The tenant's router would otherwise take that address.
-    pub fn keep_own_routers_of(&mut self, recorded: &Self) {
+    pub fn keep_recorded_own_router_as_next_hop(&mut self, recorded: &Self) {
         if self.tenant.is_some() && self.vlan.is_some() && self.default_route {
-            let is_own = |ip: &mut IpAddr| recorded.list_own_routers().contains(ip);
+            let is_own = |ip: &mut IpAddr| recorded.list_customers_own_router_ips().contains(ip);
             self.default_route_via.extend(self.gateways.extract_if(.., is_own));
             self.default_route = self.default_route_via.is_empty();
         }
     }
 
     /// Completes the merge of the `named` options over the `recorded` ones, whose result is `self`.
-    pub(crate) fn merge_own_routers(&mut self, named: &Self, recorded: &Self) {
-        let former = recorded.list_own_routers();
+    pub(crate) fn merge_own_router_default_route_options(&mut self, named: &Self, recorded: &Self) {
+        let former = recorded.list_customers_own_router_ips();
         if self.tenant.is_none() || (former.is_empty() && named.default_route_via.is_empty()) {
             return;
         }
@@ -131,7 +135,7 @@ impl NetworkSpec {
     }
 
     /// Checks the own routers' addresses, and refuses the guards that their traffic would bypass.
-    pub(crate) fn check_own_routers(&self) -> Result<()> {
+    pub(crate) fn check_customers_own_router_options(&self) -> Result<()> {
         let Some(router) = self.default_route_via.first() else {
             return Ok(());
         };
@@ -214,7 +218,7 @@ mod tests {
             ("--tenant t --gateway 10.0.0.3 --default-route", "--default-route=10.0.0.254", MOVED),
         ];
         for (recorded, named, expected) in rows {
-            let merged = parse(named).merged_over(&parse_vlan(recorded));
+            let merged = parse(named).with_omitted_options_from_recorded(&parse_vlan(recorded));
             let expected = NetworkSpec { subnets: merged.subnets.clone(), ..parse_vlan(expected) };
             assert_eq!(merged, expected, "`{named}` over `{recorded}`");
         }

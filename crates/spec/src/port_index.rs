@@ -59,7 +59,7 @@ impl<T: Copy> PortIndex<T> {
         let (first_port, last_port) = mapping.host_ports().into_inner();
         let key = |port| (mapping.protocol, group, port);
 
-        let covered = Vec::from_iter(self.find_segments(group, mapping));
+        let covered = Vec::from_iter(self.find_overlapping_port_ranges(group, mapping));
         for (old_last_port, old) in covered {
             self.segments.remove(&key(old_last_port));
             if old.first_port < first_port {
@@ -76,7 +76,7 @@ impl<T: Copy> PortIndex<T> {
     }
 
     /// Returns the segments of `group` that overlap the mapping's ports, each with its last port.
-    fn find_segments(
+    fn find_overlapping_port_ranges(
         &self,
         group: AddressGroup,
         mapping: PortMapping,
@@ -94,9 +94,9 @@ impl<T: Copy> PortIndex<T> {
     /// Of the indexed mappings that have the same port, it may return only the latest one without an
     /// address, the latest one with the address of `mapping`, and the latest one of each family.
     pub fn find_conflicts(&self, mapping: PortMapping) -> impl Iterator<Item = PortConflict<T>> {
-        list_rival_groups(mapping.address)
+        list_overlapping_bind_address_groups(mapping.address)
             .into_iter()
-            .flat_map(move |group| self.find_segments(group, mapping))
+            .flat_map(move |group| self.find_overlapping_port_ranges(group, mapping))
             .map(move |(_, segment)| PortConflict {
                 port: segment.first_port.max(mapping.host_port),
                 mapping: segment.mapping,
@@ -110,7 +110,7 @@ impl<T: Copy> PortIndex<T> {
 }
 
 /// Returns the groups whose addresses overlap `address`.
-fn list_rival_groups(address: Option<IpAddr>) -> Vec<AddressGroup> {
+fn list_overlapping_bind_address_groups(address: Option<IpAddr>) -> Vec<AddressGroup> {
     let mut groups = vec![AddressGroup::Exactly(None)];
     match address {
         None => groups.extend([false, true].map(|ipv6| AddressGroup::Family { ipv6 })),

@@ -129,17 +129,17 @@ fn is_safe_path_component(name: &str, max_length: usize) -> bool {
 #[test]
 fn names_are_bounded_and_round_trip() {
     fuzz_with_samples(&|text| {
-        check_object_names(text);
-        check_ids_and_links(text);
-        check_targets_and_sysctls(text);
-        check_link_arg_and_announced_port(text);
-        check_derived_names(text);
+        assert_names_are_safe_path_components(text);
+        assert_ids_and_link_specs_round_trip(text);
+        assert_target_and_sysctl_paths_are_safe(text);
+        fuzz_link_arg_and_announced_port_parsers(text);
+        assert_derived_names_parse_back(text);
     });
 }
 
 /// Checks that every accepted name is safe as a path component, because names become parts of
 /// paths and store keys.
-fn check_object_names(text: &str) {
+fn assert_names_are_safe_path_components(text: &str) {
     assert_json_round_trip::<IfName>(text, |name| {
         is_safe_path_component(name.as_str(), MAX_IFNAME_BYTES)
     });
@@ -165,7 +165,7 @@ fn check_object_names(text: &str) {
     });
 }
 
-fn check_ids_and_links(text: &str) {
+fn assert_ids_and_link_specs_round_trip(text: &str) {
     assert_json_round_trip::<DhcpClientId>(text, |id| {
         (1..=MAX_CLIENT_ID_VALUE_BYTES).contains(&id.value().len())
     });
@@ -176,7 +176,7 @@ fn check_ids_and_links(text: &str) {
 }
 
 /// Checks that targets and sysctls, which become paths, do not leave their directory.
-fn check_targets_and_sysctls(text: &str) {
+fn assert_target_and_sysctl_paths_are_safe(text: &str) {
     assert_json_round_trip::<Target>(text, |target| match target {
         Target::Container(name) | Target::Netns(name) => {
             is_safe_path_component(name, MAX_FILE_NAME_BYTES)
@@ -192,7 +192,7 @@ fn check_targets_and_sysctls(text: &str) {
     });
 }
 
-fn check_link_arg_and_announced_port(text: &str) {
+fn fuzz_link_arg_and_announced_port_parsers(text: &str) {
     if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
         assert_display_parses_back(&link);
     }
@@ -202,28 +202,28 @@ fn check_link_arg_and_announced_port(text: &str) {
 }
 
 /// Checks that derived names parse back, because they are stored in records too.
-fn check_derived_names(text: &str) {
+fn assert_derived_names_parse_back(text: &str) {
     DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
     if let Ok(link) = text.parse::<IfName>() {
         // Try a long derived name: the highest VLAN ID, and a host name that is far too long.
-        let network = NetworkName::default_for_link(&link, VlanId::new(4094));
+        let network = NetworkName::default_network_name_for_link(&link, VlanId::new(4094));
         assert_display_parses_back(&network.with_host_suffix(&text.repeat(64)));
-        assert_display_parses_back(&NetworkName::default_for_link(&link, None));
+        assert_display_parses_back(&NetworkName::default_network_name_for_link(&link, None));
     }
 }
 
 #[test]
 fn addresses_are_valid_and_round_trip() {
     fuzz_with_samples(&|text| {
-        check_addresses_and_routes(text);
-        check_port_mapping(text);
-        check_macs(text);
-        check_server_addresses(text);
-        check_ips_and_subnets(text);
+        assert_addresses_and_routes_round_trip(text);
+        assert_port_mapping_round_trips(text);
+        assert_macs_round_trip(text);
+        assert_server_addresses_round_trip(text);
+        assert_ips_and_subnets_round_trip(text);
     });
 }
 
-fn check_addresses_and_routes(text: &str) {
+fn assert_addresses_and_routes_round_trip(text: &str) {
     assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
         let is_valid_gateway =
             |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
@@ -243,7 +243,7 @@ fn check_addresses_and_routes(text: &str) {
     });
 }
 
-fn check_port_mapping(text: &str) {
+fn assert_port_mapping_round_trips(text: &str) {
     assert_json_round_trip::<PortMapping>(text, |ports| {
         let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
         fits(ports.host_port)
@@ -252,7 +252,7 @@ fn check_port_mapping(text: &str) {
     });
 }
 
-fn check_macs(text: &str) {
+fn assert_macs_round_trip(text: &str) {
     assert_json_round_trip::<Mac>(text, |Mac(bytes)| {
         // The lowest bit of the first byte marks a multicast MAC.
         let is_multicast = bytes[0] & 1 == 1;
@@ -263,7 +263,7 @@ fn check_macs(text: &str) {
     }
 }
 
-fn check_server_addresses(text: &str) {
+fn assert_server_addresses_round_trip(text: &str) {
     assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
         OvsdbRemote::Unix(path) => {
             path.is_absolute() && path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES
@@ -275,7 +275,7 @@ fn check_server_addresses(text: &str) {
     });
 }
 
-fn check_ips_and_subnets(text: &str) {
+fn assert_ips_and_subnets_round_trip(text: &str) {
     assert_eq!(parse_or_assert_usage_error(text, parse_ip), text.parse().ok());
     for parse in [parse_subnet, parse_subnet_or_host_destination] {
         if let Some(network) = parse_or_assert_usage_error(text, parse) {
@@ -287,15 +287,15 @@ fn check_ips_and_subnets(text: &str) {
 #[test]
 fn numbers_and_keywords_round_trip() {
     fuzz_with_samples(&|text| {
-        check_link_and_tunnel_numbers(text);
-        check_vlans(text);
-        check_shaping_values(text);
-        check_inherit_keyword(text);
-        check_keyword_enums(text);
+        assert_link_and_tunnel_numbers_round_trip(text);
+        assert_vlan_values_round_trip(text);
+        assert_shaping_values_round_trip(text);
+        assert_ttl_tos_inherit_only_by_keyword(text);
+        assert_keyword_enums_round_trip(text);
     });
 }
 
-fn check_link_and_tunnel_numbers(text: &str) {
+fn assert_link_and_tunnel_numbers_round_trip(text: &str) {
     assert_json_round_trip::<Vni>(text, |Vni(vni)| (1..=MAX_VNI).contains(vni));
     assert_json_round_trip::<TunnelKey>(text, |_| true);
     assert_json_round_trip::<UdpPort>(text, |UdpPort(port)| *port != 0);
@@ -306,7 +306,7 @@ fn check_link_and_tunnel_numbers(text: &str) {
     assert_json_round_trip::<Pkey>(text, |key| key.number() > PKEY_FULL_MEMBER_BIT);
 }
 
-fn check_vlans(text: &str) {
+fn assert_vlan_values_round_trip(text: &str) {
     assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
     // Apart from the word `auto`, `VlanIdChoice` must accept exactly what `VlanId` accepts.
     match parse_or_assert_usage_error(text, VlanIdChoice::from_str) {
@@ -321,7 +321,7 @@ fn check_vlans(text: &str) {
     assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
 }
 
-fn check_shaping_values(text: &str) {
+fn assert_shaping_values_round_trip(text: &str) {
     assert_json_round_trip::<BytesPerSecond>(text, |BytesPerSecond(rate)| {
         (ONE_KBIT_IN_BYTES..=ONE_TBIT_IN_BYTES).contains(rate)
     });
@@ -338,7 +338,7 @@ fn check_shaping_values(text: &str) {
 
 /// The kernel reads TTL 0 and TOS 1 as "inherit". The parsers must yield these values only for the
 /// keyword `inherit`, never for a number.
-fn check_inherit_keyword(text: &str) {
+fn assert_ttl_tos_inherit_only_by_keyword(text: &str) {
     let is_inherit = text == "inherit";
     if let Some(TunnelTtl(ttl)) = parse_or_assert_usage_error(text, TunnelTtl::from_str) {
         assert_eq!(ttl == 0, is_inherit);
@@ -348,7 +348,7 @@ fn check_inherit_keyword(text: &str) {
     }
 }
 
-fn check_keyword_enums(text: &str) {
+fn assert_keyword_enums_round_trip(text: &str) {
     assert_json_round_trip::<VlanProtocol>(text, |_| true);
     assert_json_round_trip::<PortProtocol>(text, |_| true);
     assert_json_round_trip::<LinkKind>(text, |_| true);

@@ -68,7 +68,7 @@ impl PortMapping {
         let mut ranges: Vec<Self> = Vec::new();
         for mapping in mappings {
             match ranges.last_mut() {
-                Some(range) if range.is_continued_by(&mapping) => {
+                Some(range) if range.is_port_range_continued_by(&mapping) => {
                     range.count = range.count.saturating_add(mapping.count);
                 }
                 _ => ranges.push(mapping),
@@ -77,7 +77,7 @@ impl PortMapping {
         ranges
     }
 
-    fn is_continued_by(&self, next: &Self) -> bool {
+    fn is_port_range_continued_by(&self, next: &Self) -> bool {
         next.protocol == self.protocol
             && next.address == self.address
             && next.fabric == self.fabric
@@ -96,7 +96,7 @@ impl PortMapping {
     ///
     /// Podman before version 6 passes `0.0.0.0` as no address. So `-p 0.0.0.0:80:80 -p [::]:80:90`
     /// arrives as `80:80` and `[::]:80:90`, which would both claim IPv6 port 80.
-    pub fn restrict_overlaps_to_ipv4(mappings: Vec<Self>) -> Vec<Self> {
+    pub fn make_ipv4_only_if_also_published_on_ipv6(mappings: Vec<Self>) -> Vec<Self> {
         // `validate_list` refuses so many, and a few ranges could expand into gigabytes here.
         if count_ports(&mappings) > MAX_PUBLISHED_PORTS {
             return mappings;
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn a_port_that_overlaps_an_ipv6_wildcard_is_restricted_to_ipv4() {
-        let restricted = PortMapping::restrict_overlaps_to_ipv4(parse_mappings(
+        let restricted = PortMapping::make_ipv4_only_if_also_published_on_ipv6(parse_mappings(
             "80-82:80-82 [::]:82:90 [::]:80:80/udp",
         ));
         let expected = parse_mappings("80-81:80-81 0.0.0.0:82:82 [::]:82:90 [::]:80:80/udp");

@@ -72,13 +72,18 @@ impl RouteSpec {
                 self.metric = Some(value.parse().map_err(|_| invalid("a metric"))?);
             }
             "table" if self.table.is_none() => {
-                self.table = Some(parse_table(value).ok_or_else(|| invalid_table_error(written))?);
+                self.table = Some(
+                    parse_unreserved_route_table_id(value)
+                        .ok_or_else(|| invalid_table_error(written))?,
+                );
             }
             "mtu" if self.mtu.is_none() => {
-                self.mtu = Some(parse_size(value).ok_or_else(|| invalid("an MTU"))?);
+                self.mtu = Some(parse_route_mtu_or_advmss(value).ok_or_else(|| invalid("an MTU"))?);
             }
             "advmss" if self.advmss.is_none() => {
-                self.advmss = Some(parse_size(value).ok_or_else(|| invalid("a segment size"))?);
+                self.advmss = Some(
+                    parse_route_mtu_or_advmss(value).ok_or_else(|| invalid("a segment size"))?,
+                );
             }
             "dev" => {
                 let hint = "omit it: the route uses the new interface, which --ifname names";
@@ -232,11 +237,11 @@ fn parse_destination(text: &str) -> Result<IpNetwork> {
     Ok(network)
 }
 
-fn parse_table(text: &str) -> Option<u32> {
+fn parse_unreserved_route_table_id(text: &str) -> Option<u32> {
     parse_digits_only_number(text).filter(|table| !RESERVED_ROUTE_TABLES.contains(table))
 }
 
-fn parse_size(text: &str) -> Option<u16> {
+fn parse_route_mtu_or_advmss(text: &str) -> Option<u16> {
     parse_digits_only_number::<u16>(text).filter(|size| *size > 0)
 }
 

@@ -99,7 +99,7 @@ impl TrafficShape {
                 .with_hint(format!("they are: {}", join_with_commas(Self::option_names()))));
         }
 
-        self.check_dependencies()?;
+        self.check_options_requiring_other_options()?;
 
         match self.jitter {
             Some(jitter) if jitter > MAX_JITTER => {
@@ -110,7 +110,7 @@ impl TrafficShape {
         }
     }
 
-    fn check_dependencies(&self) -> Result<()> {
+    fn check_options_requiring_other_options(&self) -> Result<()> {
         let missing = |option: &str, required_option: &str, hint: &str| {
             Err(Error::usage(format!("--{option} needs --{required_option}")).with_hint(hint))
         };

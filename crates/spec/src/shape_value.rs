@@ -39,7 +39,7 @@ impl Unit {
         Self { spellings, factor }
     }
 
-    fn is_spelled(&self, text: &str) -> bool {
+    fn matches_unit_spelling(&self, text: &str) -> bool {
         self.spellings.split('|').any(|spelling| spelling.eq_ignore_ascii_case(text))
     }
 }
@@ -96,7 +96,7 @@ const MAX_FRACTION_DIGITS: usize = 9;
 fn parse_decimal_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit_text) = text.split_at(unit_start.unwrap_or(text.len()));
-    let unit = units.iter().find(|unit| unit.is_spelled(unit_text))?;
+    let unit = units.iter().find(|unit| unit.matches_unit_spelling(unit_text))?;
     multiply_decimal(number, unit.factor)
 }
 
@@ -148,7 +148,7 @@ struct AmbiguousRate {
     rate_if_bytes: BytesPerSecond,
 }
 
-fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
+fn parse_rate_with_unclear_bit_or_byte_unit(text: &str) -> Option<AmbiguousRate> {
     let text = text.to_ascii_lowercase();
     // The ambiguous units end in a `b` that could stand for bits or bytes, as in `10Mbps`, `10MB/s`
     // and `10mb`.
@@ -172,7 +172,9 @@ impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some(AmbiguousRate { rate_if_bits, rate_if_bytes }) = parse_ambiguous_rate(text) {
+        if let Some(AmbiguousRate { rate_if_bits, rate_if_bytes }) =
+            parse_rate_with_unclear_bit_or_byte_unit(text)
+        {
             let text = escape_and_truncate(text);
             return Err(Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))
                 .with_hint(format!(

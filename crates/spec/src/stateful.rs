@@ -37,7 +37,7 @@ pub fn declares_replicas(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// Returns the project and service of a container that Compose would replace with another one.
-pub fn replaceable_compose_service(
+pub fn compose_service_unless_one_off_container(
     labels: &BTreeMap<String, String>,
 ) -> Option<(ComposeName, ComposeName)> {
     compose_dns_alias(labels)?;

@@ -29,7 +29,7 @@ impl Sysctl {
 
     /// Parses a sysctl whose previous value was saved in a record. The key is validated as usual.
     /// The value came from the kernel, so it may also be empty or a long list.
-    pub fn parse_saved(text: &str) -> Result<Self> {
+    pub fn parse_saved_previous_sysctl(text: &str) -> Result<Self> {
         let (key, value) = split_and_check_assignment(text)?;
         if value.contains('\0') {
             return Err(invalid_sysctl_error(text, "the value has a NUL"));
@@ -155,12 +155,12 @@ mod tests {
         let ports = (1..999).map(|port| (port * 2).to_string()).collect::<Vec<_>>().join(",");
         for value in ["", "1", "a\tb\nc", &ports] {
             let saved = Sysctl::new("net/ipv4/ip_local_reserved_ports", value);
-            let parsed = Sysctl::parse_saved(&saved.to_string()).unwrap();
+            let parsed = Sysctl::parse_saved_previous_sysctl(&saved.to_string()).unwrap();
             assert_eq!((parsed.key, parsed.value.as_str()), (saved.key, value));
         }
 
         for bad in ["net/ipv4/x", "kernel/panic=", "net/../x/y=", "net/a/b=\0"] {
-            assert!(Sysctl::parse_saved(bad).is_err(), "{bad:?} was accepted");
+            assert!(Sysctl::parse_saved_previous_sysctl(bad).is_err(), "{bad:?} was accepted");
         }
     }
 }

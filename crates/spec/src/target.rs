@@ -98,7 +98,7 @@ pub enum TargetArg {
 
 impl TargetArg {
     /// Converts the argument into a target, reading the bare word `host` as a container's name.
-    pub fn into_target_as_container(self) -> Target {
+    pub fn into_target_with_host_as_container_name(self) -> Target {
         match self {
             Self::HostWord => Target::Container(HOST_KEYWORD.into()),
             Self::Exact(target) => target,
@@ -116,7 +116,7 @@ impl FromStr for TargetArg {
 
         // `host@<NAME>` has no variant of its own, and travels as a container's name. That is safe,
         // because no real container can have a name with `@`.
-        if is_named_host(text) {
+        if is_host_at_name_syntax(text) {
             return Ok(Self::Exact(Target::Container(text.into())));
         }
 
@@ -126,7 +126,7 @@ impl FromStr for TargetArg {
 
 /// Returns whether `text` is `host@NAME`. The command `netpipe denied`, which lists blocked
 /// connections, uses this form for a host that has joined a network.
-fn is_named_host(text: &str) -> bool {
+fn is_host_at_name_syntax(text: &str) -> bool {
     let Some(host_name) = text.strip_prefix("host@") else {
         return false;
     };

@@ -87,7 +87,7 @@ impl TunnelSpec {
         self.check_peer_count(is_on_ovs)?;
         self.check_endpoints()?;
         self.check_families()?;
-        self.check_options_of_kind()?;
+        self.check_options_fit_tunnel_kind()?;
         self.check_bridge()?;
         self.check_addresses_routes_and_mtu()?;
         Ok(self)
@@ -117,12 +117,12 @@ impl TunnelSpec {
         self.remote.iter().chain(&self.peers).copied()
     }
 
-    pub fn has_absent_host(&self) -> bool {
+    pub fn has_peer_host_marked_absent(&self) -> bool {
         self.hosts.iter().any(|host| host.absent)
     }
 
     /// Returns `remote`, or what stands in for it while its host is absent.
-    pub fn first_destination(&self) -> Option<IpAddr> {
+    pub fn remote_ip_or_absent_host_fallback(&self) -> Option<IpAddr> {
         self.remote.or_else(|| {
             let absent = self.hosts.iter().find(|host| host.absent)?;
             Some(self.peers.first().copied().unwrap_or(absent.address))
@@ -162,8 +162,8 @@ impl TunnelSpec {
         }
 
         match self.group {
-            Some(group) => self.check_group(group)?,
-            None => self.check_destination_without_group()?,
+            Some(group) => self.check_multicast_group_option(group)?,
+            None => self.require_remote_or_vxlan_local_address()?,
         }
         if self.remotes().any(|remote| Some(remote) == self.local) {
             return Err(usage_error(
@@ -181,7 +181,7 @@ impl TunnelSpec {
         Ok(())
     }
 
-    fn check_group(&self, group: IpAddr) -> Result<()> {
+    fn check_multicast_group_option(&self, group: IpAddr) -> Result<()> {
         let kind = self.kind;
         if kind != TunnelKind::Vxlan {
             return Err(usage_error(
@@ -212,8 +212,8 @@ impl TunnelSpec {
 
     /// Checks that the tunnel has a remote host, or for VXLAN a local address so that peers can be
     /// added later.
-    fn check_destination_without_group(&self) -> Result<()> {
-        if self.first_destination().is_some() {
+    fn require_remote_or_vxlan_local_address(&self) -> Result<()> {
+        if self.remote_ip_or_absent_host_fallback().is_some() {
             return Ok(());
         }
 
@@ -235,7 +235,10 @@ impl TunnelSpec {
 
     fn check_families(&self) -> Result<()> {
         let endpoints = Vec::from_iter(
-            self.remotes().chain(self.first_destination()).chain(self.local).chain(self.group),
+            self.remotes()
+                .chain(self.remote_ip_or_absent_host_fallback())
+                .chain(self.local)
+                .chain(self.group),
         );
         let has_ipv4 = endpoints.iter().any(IpAddr::is_ipv4);
         let has_ipv6 = endpoints.iter().any(IpAddr::is_ipv6);
@@ -262,7 +265,7 @@ impl TunnelSpec {
         Ok(())
     }
 
-    fn check_options_of_kind(&self) -> Result<()> {
+    fn check_options_fit_tunnel_kind(&self) -> Result<()> {
         let kind = self.kind;
         if kind.is_gre() {
             if self.vni.is_some() {

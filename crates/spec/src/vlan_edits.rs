@@ -43,7 +43,11 @@ impl VlanEdits {
         self.added.is_empty() && !self.no_default
     }
 
-    pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
+    pub fn port_vlans_with_edits_applied(
+        &self,
+        mut port: PortVlans,
+        default_pvid: Option<VlanId>,
+    ) -> PortVlans {
         // Leave the default VLAN first, because the added VLANs may include it again.
         if self.no_default {
             port.remove(&VlanSet::from_iter(default_pvid));
@@ -56,7 +60,11 @@ impl VlanEdits {
 
     /// Returns the membership of `port` without the added VLANs, and with the default VLAN restored
     /// if these edits changed it.
-    pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
+    pub fn port_vlans_with_edits_reverted(
+        &self,
+        mut port: PortVlans,
+        default_pvid: Option<VlanId>,
+    ) -> PortVlans {
         port.remove(&self.added.all_vlans());
         // The port must get its default VLAN back in two cases. Either the edits took the port out
         // of that VLAN, or that VLAN is among the added VLANs, which were just removed.
@@ -76,7 +84,7 @@ impl VlanEdits {
         Self {
             // Treat the earlier additions as a port, and apply the later edits to it. With `None`
             // as the default VLAN, `later.no_default` removes nothing from them.
-            added: later.applied_to(self.added.clone(), None),
+            added: later.port_vlans_with_edits_applied(self.added.clone(), None),
             no_default: self.no_default || later.no_default,
         }
     }
@@ -109,7 +117,7 @@ impl VlanEdits {
             edited_vlans.insert_all(&VlanSet::from_iter(current.pvid));
         }
 
-        Self { added: membership_within(current, &edited_vlans), no_default }
+        Self { added: port_membership_limited_to_vlans(current, &edited_vlans), no_default }
     }
 
     /// Returns whether the port counts as removed from the bridge's default VLAN. It does if that
@@ -122,7 +130,7 @@ impl VlanEdits {
     }
 }
 
-fn membership_within(port: &PortVlans, vlans: &VlanSet) -> PortVlans {
+fn port_membership_limited_to_vlans(port: &PortVlans, vlans: &VlanSet) -> PortVlans {
     let other_vlans = port.all_vlans().without(vlans);
     let mut membership = port.clone();
     membership.remove(&other_vlans);
@@ -179,8 +187,8 @@ mod tests {
 
             edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);
             let new_port = PortVlans::from_default_pvid(DEFAULT_PVID);
-            assert_eq!(edits.reverted_from(port.clone(), DEFAULT_PVID), new_port);
-            assert_eq!(edits.applied_to(new_port, DEFAULT_PVID), port);
+            assert_eq!(edits.port_vlans_with_edits_reverted(port.clone(), DEFAULT_PVID), new_port);
+            assert_eq!(edits.port_vlans_with_edits_applied(new_port, DEFAULT_PVID), port);
         }
     }
 
@@ -205,7 +213,10 @@ mod tests {
             DEFAULT_PVID,
         );
         assert_eq!(edits.as_trunk(), "10".parse().ok());
-        assert_eq!(edits.applied_to(port.clone(), DEFAULT_PVID), port);
-        assert_eq!(edits.reverted_from(port, DEFAULT_PVID).tagged.to_string(), "30");
+        assert_eq!(edits.port_vlans_with_edits_applied(port.clone(), DEFAULT_PVID), port);
+        assert_eq!(
+            edits.port_vlans_with_edits_reverted(port, DEFAULT_PVID).tagged.to_string(),
+            "30"
+        );
     }
 }

@@ -20,14 +20,14 @@ pub fn split_into_txn_batches<T>(
             return None;
         }
 
-        let batch_len = count_fitting_items(items, max_items, &value_size).max(1);
+        let batch_len = count_items_fitting_in_one_txn(items, max_items, &value_size).max(1);
         let (batch, rest) = items.split_at(batch_len);
         items = rest;
         Some(batch)
     })
 }
 
-fn count_fitting_items<T>(
+fn count_items_fitting_in_one_txn<T>(
     items: &[T],
     max_items: usize,
     value_size: impl Fn(&T) -> usize,

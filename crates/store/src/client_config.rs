@@ -72,7 +72,7 @@ impl KvClientConfig {
         marker_key: Vec<u8>,
     ) -> Result<Box<dyn WatchableKv>> {
         let store = crate::etcd::EtcdKv::open(self)?;
-        Ok(Box::new(store.with_key_prefix(prefix).with_marker_key(marker_key)))
+        Ok(Box::new(store.with_key_prefix(prefix).with_txn_commit_marker_key(marker_key)))
     }
 
     /// Returns nothing, because this build has no client for shared stores. The real method is in

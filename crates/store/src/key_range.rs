@@ -63,7 +63,7 @@ impl KeyRange {
         if self.end.is_empty() { [&self.key[..], &[0]].concat() } else { self.end.clone() }
     }
 
-    pub(crate) fn count_request(&self) -> RangeRequest {
+    pub(crate) fn build_key_count_request(&self) -> RangeRequest {
         RangeRequest {
             count_only: true,
             ..RangeRequest::for_range(self.key.clone(), self.end.clone())

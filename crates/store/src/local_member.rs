@@ -31,7 +31,7 @@ pub fn custom_data_dir_member_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("member.sock")
 }
 
-pub fn members_file_path(socket: &Path) -> PathBuf {
+pub fn path_of_member_urls_file(socket: &Path) -> PathBuf {
     socket.with_extension("members")
 }
 
@@ -50,7 +50,7 @@ pub fn save_member_urls_and_tls_paths(
         }
     }
 
-    let path = members_file_path(socket);
+    let path = path_of_member_urls_file(socket);
     // This runs whenever the membership may have changed, which usually leaves the text the same.
     if fs::read_to_string(&path).is_ok_and(|current| current == text) {
         return Ok(());
@@ -65,7 +65,7 @@ pub fn save_member_urls_and_tls_paths(
 pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> {
     let socket_url = MemberEndpointUrl::from_socket_path(&absolute(socket).ok()?)?;
     let socket_only = KvClientConfig::new([socket_url]);
-    let members_text = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
+    let members_text = fs::read_to_string(path_of_member_urls_file(socket)).unwrap_or_default();
     let with_fallbacks = add_members_file_to_config(socket_only.clone(), &members_text);
 
     // If a TLS file is unreadable, leave out the other members: the local socket needs no TLS, and

@@ -47,7 +47,7 @@ impl LazyStoreHandle {
     /// Returns the store, and opens it if needed. A missing embedded store reads as empty, and is
     /// not created.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
-        let takeover_config = self.takeover_member_config();
+        let takeover_config = self.client_config_if_server_took_over_store();
         let takeover_endpoints = takeover_config.as_ref().map(|config| config.endpoints.clone());
         if let Some(cached) = &*lock_ignoring_poison(&self.cached)
             && cached.takeover_endpoints == takeover_endpoints
@@ -63,11 +63,11 @@ impl LazyStoreHandle {
         Ok(store)
     }
 
-    fn takeover_member_config(&self) -> Option<KvClientConfig> {
+    fn client_config_if_server_took_over_store(&self) -> Option<KvClientConfig> {
         let StoreLocation::Host { state_dir, .. } = &self.location else {
             return None;
         };
-        if !takeover::is_taken_over_by_member(state_dir) {
+        if !takeover::is_embedded_store_taken_over_by_server(state_dir) {
             return None;
         }
 

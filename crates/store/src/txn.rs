@@ -43,7 +43,7 @@ impl Compare {
         Self { key: key.into(), range_end: Vec::new(), op, target }
     }
 
-    pub fn key_missing(key: impl Into<Vec<u8>>) -> Self {
+    pub fn key_missing_txn_guard(key: impl Into<Vec<u8>>) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Create(0))
     }
 
@@ -113,10 +113,14 @@ pub enum Op {
 
 impl Op {
     pub fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
-        Self::put_leased(key, value, 0)
+        Self::put_op_with_lease(key, value, 0)
     }
 
-    pub fn put_leased(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: LeaseId) -> Self {
+    pub fn put_op_with_lease(
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        lease: LeaseId,
+    ) -> Self {
         let key = key.into();
         let value = value.into();
         Self::Put(PutRequest { key, value, lease, ..PutRequest::default() })

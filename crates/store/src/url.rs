@@ -78,7 +78,7 @@ impl MemberEndpointUrl {
     /// Returns whether `resolve_addresses` has to look up a name.
     pub fn needs_dns(&self) -> bool {
         let is_socket = matches!(self.kind(), EndpointKind::UnixSocket);
-        !is_socket && self.bare_host().parse::<IpAddr>().is_err()
+        !is_socket && self.host_without_ipv6_brackets().parse::<IpAddr>().is_err()
     }
 
     /// Returns all TCP addresses of this endpoint, or none if its name does not resolve.
@@ -95,11 +95,11 @@ impl MemberEndpointUrl {
         let Some(port) = self.tcp_port() else {
             return Vec::new();
         };
-        let addresses = (self.bare_host(), port).to_socket_addrs();
+        let addresses = (self.host_without_ipv6_brackets(), port).to_socket_addrs();
         addresses.into_iter().flatten().collect()
     }
 
-    fn bare_host(&self) -> &str {
+    fn host_without_ipv6_brackets(&self) -> &str {
         self.host.trim_matches(['[', ']'])
     }
 

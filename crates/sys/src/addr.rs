@@ -49,7 +49,7 @@ fn dump_all(
     table: &'static str,
     family: AddressFamily,
 ) -> KernelResult<Vec<InterfaceAddress>> {
-    let addresses = netlink.dump_once(table, |netlink| {
+    let addresses = netlink.dump_or_reuse_thread_snapshot(table, |netlink| {
         let mut message = AddressMessage::default();
         message.header.family = family;
         let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;

@@ -144,11 +144,11 @@ pub fn probe_addresses_in_use(
     ips: &[IpAddr],
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    probe_addresses_for(PROBE_TIMEOUT, interface, ips, interrupt)
+    probe_ips_in_use_with_timeout(PROBE_TIMEOUT, interface, ips, interrupt)
 }
 
 /// Checks which of `ips` reply on the link within `timeout`.
-pub fn probe_addresses_for(
+pub fn probe_ips_in_use_with_timeout(
     timeout: Duration,
     interface: ProbeSourceInterface,
     ips: &[IpAddr],

@@ -37,7 +37,7 @@ impl PortVlanMembership {
 /// Lists the VLANs of all bridges and bridge ports in the namespace. A kernel without VLAN
 /// filtering reports no VLANs.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
-    netlink.dump_once("VLANs", dump).map(std::rc::Rc::unwrap_or_clone)
+    netlink.dump_or_reuse_thread_snapshot("VLANs", dump).map(std::rc::Rc::unwrap_or_clone)
 }
 
 fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
@@ -52,7 +52,7 @@ fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
 /// all ports, because the kernel cannot query a single one (`rtnl_bridge_getlink` in
 /// net/core/rtnetlink.c).
 pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
-    let ports = netlink.dump_once("VLANs", dump)?;
+    let ports = netlink.dump_or_reuse_thread_snapshot("VLANs", dump)?;
     let port = ports.iter().find(|port| port.index == index);
     Ok(port.map_or_default(|port| port.vlans.clone()))
 }
@@ -200,8 +200,8 @@ pub(super) fn parse_port_vlan_membership(body: &[u8]) -> Option<PortVlanMembersh
         match kind {
             libc::IFLA_IFNAME => port.name = parse_string_lossy(value),
             libc::IFLA_MASTER => port.bridge = parse_u32(value)?,
-            libc::IFLA_AF_SPEC if describes_embedded_switch(value) => return None,
-            libc::IFLA_AF_SPEC => add_listed_vlans(&mut port.vlans, value),
+            libc::IFLA_AF_SPEC if is_af_spec_of_nic_embedded_switch(value) => return None,
+            libc::IFLA_AF_SPEC => parse_af_spec_vlans_into_set(&mut port.vlans, value),
             _ => {}
         }
     }
@@ -209,12 +209,12 @@ pub(super) fn parse_port_vlan_membership(body: &[u8]) -> Option<PortVlanMembersh
     (port.bridge != 0).then_some(port)
 }
 
-fn describes_embedded_switch(af_spec: &[u8]) -> bool {
+fn is_af_spec_of_nic_embedded_switch(af_spec: &[u8]) -> bool {
     AttributeReader(af_spec).any(|(kind, _)| kind == IFLA_BRIDGE_FLAGS)
 }
 
 /// Adds the VLANs that an `IFLA_AF_SPEC` attribute lists to `vlans`. Skips truncated entries.
-fn add_listed_vlans(vlans: &mut PortVlans, af_spec: &[u8]) {
+fn parse_af_spec_vlans_into_set(vlans: &mut PortVlans, af_spec: &[u8]) {
     let entries = AttributeReader(af_spec)
         .filter(|(kind, _)| *kind == IFLA_BRIDGE_VLAN_INFO)
         .filter_map(|(_, value)| VlanInfo::parse(value));

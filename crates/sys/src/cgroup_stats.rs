@@ -240,7 +240,7 @@ fn read_u64_file(files: &OpenFileCache, group: &Path, name: &'static str) -> Opt
 /// Reads a numeric cgroup setting through the cache, because settings rarely change. Returns `None`
 /// for `max` or a missing file.
 fn read_cached_u64_setting(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
-    parse_u64(&files.read_cached_setting(group, name))
+    parse_u64(&files.read_settings_file_with_ttl_cache(group, name))
 }
 
 fn parse_key_value_pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -465,7 +465,7 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
     let seconds = |key| find_stat_value(&cpu_stat, key) as f64 / 1e6;
     // `cpu.max` has the quota and the period, as in `50000 100000`. Without a limit the quota is
     // `max`, which does not parse and becomes `None`.
-    let cpu_max = files.read_cached_setting(group, "cpu.max");
+    let cpu_max = files.read_settings_file_with_ttl_cache(group, "cpu.max");
     let mut cpu_max_fields = cpu_max.split_ascii_whitespace().map(|field| field.parse().ok());
     let cpu_quota = cpu_max_fields.next().flatten();
     let cpu_period = cpu_max_fields.next().flatten();
@@ -505,7 +505,7 @@ fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDevice
 
     let bytes = files.read(group, "blkio.throttle.io_service_bytes_recursive");
     for line in bytes.lines().filter_map(BlkioLine::parse) {
-        let device = find_or_add_device(&mut devices, line.device_number);
+        let device = find_or_add_device_io_counters(&mut devices, line.device_number);
         match line.operation {
             "Read" => device.read = line.value,
             "Write" => device.written = line.value,
@@ -515,7 +515,7 @@ fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDevice
 
     let operations = files.read(group, "blkio.throttle.io_serviced_recursive");
     for line in operations.lines().filter_map(BlkioLine::parse) {
-        let device = find_or_add_device(&mut devices, line.device_number);
+        let device = find_or_add_device_io_counters(&mut devices, line.device_number);
         match line.operation {
             "Read" => device.reads = line.value,
             "Write" => device.writes = line.value,
@@ -547,7 +547,10 @@ impl<'a> BlkioLine<'a> {
     }
 }
 
-fn find_or_add_device(devices: &mut Vec<BlockDeviceIo>, number: (i32, i32)) -> &mut BlockDeviceIo {
+fn find_or_add_device_io_counters(
+    devices: &mut Vec<BlockDeviceIo>,
+    number: (i32, i32),
+) -> &mut BlockDeviceIo {
     if let Some(index) = devices.iter().position(|device| device.number == number) {
         return &mut devices[index];
     }

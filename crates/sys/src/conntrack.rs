@@ -192,7 +192,7 @@ fn build_flow_key(body: &[u8]) -> Option<FlowKey> {
 
     // The key is the original tuple, plus the entry's ID and zone if it has them. The ID is what
     // tells this flow from a later one.
-    let mut writer = start_request_body(address_family);
+    let mut writer = new_request_body_with_nfgenmsg(address_family);
     writer.put_nested(CTA_TUPLE_ORIG, |AttributeWriter(bytes)| {
         bytes.extend(original_tuple);
     });
@@ -203,7 +203,7 @@ fn build_flow_key(body: &[u8]) -> Option<FlowKey> {
 }
 
 /// Starts a request body with a `struct nfgenmsg`, in which only the `AF_` family is set.
-fn start_request_body(address_family: u8) -> AttributeWriter {
+fn new_request_body_with_nfgenmsg(address_family: u8) -> AttributeWriter {
     AttributeWriter::with_header(&[address_family, 0, 0, 0])
 }
 
@@ -243,7 +243,7 @@ pub fn delete_matching_tcp_udp_flows(
         return Ok(0);
     };
     let stale_flows = dump.flows.into_iter().filter(is_stale);
-    delete_keys(&mut dump.socket, stale_flows.map(|flow| flow.key))
+    delete_flows_by_key(&mut dump.socket, stale_flows.map(|flow| flow.key))
 }
 
 /// Deletes the UDP flows of one family for which `is_stale` is true, and returns their number.
@@ -254,7 +254,7 @@ pub fn delete_matching_udp_flows(
 ) -> KernelResult<usize> {
     // The tuple gives the protocol to look for, and `CTA_FILTER` tells the kernel to compare just
     // that field.
-    let mut filter = build_family_filter(family);
+    let mut filter = new_request_body_for_ip_family(family);
     filter.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_PROTO, |attributes| {
             attributes.put(CTA_PROTO_NUM, &[L4Protocol::Udp as u8]);
@@ -273,7 +273,7 @@ pub fn delete_matching_udp_flows(
         // The protocol is checked again, because a kernel before 5.8 ignores the filter in the
         // request.
         .filter(|flow| flow.transport == L4Protocol::Udp && is_stale(flow));
-    delete_keys(&mut dump.socket, stale_flows.map(|flow| flow.key))
+    delete_flows_by_key(&mut dump.socket, stale_flows.map(|flow| flow.key))
 }
 
 /// Deletes stale TCP connections to unresponsive servers, and returns their number. A connection is
@@ -287,7 +287,7 @@ pub fn delete_unreplied_tcp_flows(
 ) -> KernelResult<usize> {
     let full_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent")
         .unwrap_or(DEFAULT_SYN_SENT_TIMEOUT_SECS);
-    let mut filter = build_family_filter(family);
+    let mut filter = new_request_body_for_ip_family(family);
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
 
@@ -308,7 +308,7 @@ pub fn delete_unreplied_tcp_flows(
 
     // Delete all candidates of an unresponsive server, even those that have not waited long yet.
     dump.flows.retain(|flow| unresponsive_servers.contains(&flow.reply_source.ip()));
-    delete_keys(&mut dump.socket, dump.flows.into_iter().map(|flow| flow.key))
+    delete_flows_by_key(&mut dump.socket, dump.flows.into_iter().map(|flow| flow.key))
 }
 
 /// Deletes this namespace's flows, of any protocol, whose client or server has one of `addresses`.
@@ -362,7 +362,7 @@ fn delete_selected_flows(select: impl Fn(&[u8]) -> Option<FlowKey>) -> KernelRes
     let Some(mut dump) = FlowDump::fetch(&DUMP_ALL_FILTER, select)? else {
         return Ok(0);
     };
-    delete_keys(&mut dump.socket, dump.flows.into_iter())
+    delete_flows_by_key(&mut dump.socket, dump.flows.into_iter())
 }
 
 struct FlowDump<T> {
@@ -388,7 +388,7 @@ impl<T> FlowDump<T> {
 }
 
 /// Deletes the flows with these keys, and returns how many of them still existed.
-fn delete_keys(
+fn delete_flows_by_key(
     socket: &mut NetlinkSocket,
     keys: impl Iterator<Item = FlowKey>,
 ) -> KernelResult<usize> {
@@ -414,12 +414,12 @@ fn send_and_await_ack(
     Ok(())
 }
 
-fn build_family_filter(family: IpFamily) -> AttributeWriter {
+fn new_request_body_for_ip_family(family: IpFamily) -> AttributeWriter {
     let family = match family {
         IpFamily::V4 => libc::AF_INET,
         IpFamily::V6 => libc::AF_INET6,
     };
-    start_request_body(family as u8)
+    new_request_body_with_nfgenmsg(family as u8)
 }
 
 fn parse_unreplied_tcp_flow(body: &[u8]) -> Option<ConntrackFlow> {
@@ -446,7 +446,7 @@ struct UdpTimeouts {
 }
 
 /// Returns the server's address if the conntrack entry is an open connection.
-fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAddr> {
+fn parse_server_ip_if_flow_is_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAddr> {
     let flow = ConntrackFlow::parse(body)?;
     let attributes = entry_attributes(body)?;
     let status = attributes.find_be32(CTA_STATUS)?;
@@ -481,7 +481,7 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
             .unwrap_or(DEFAULT_UDP_STREAM_TIMEOUT_SECS),
     };
 
-    let parse_server = |body: &[u8]| parse_server_if_open(body, &udp_timeouts);
+    let parse_server = |body: &[u8]| parse_server_ip_if_flow_is_open(body, &udp_timeouts);
     let servers = match FlowDump::fetch(&DUMP_ALL_FILTER, parse_server)? {
         Some(dump) => dump.flows,
         None => Vec::new(),
@@ -536,7 +536,7 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
         IpAddr::V6(_) => ECHO_TUPLE_V6,
     };
 
-    let mut body = build_family_filter(layout.family);
+    let mut body = new_request_body_for_ip_family(layout.family);
     body.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_IP, |addresses| {
             addresses.put(layout.source_attribute, &ip_to_bytes(source));

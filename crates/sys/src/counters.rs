@@ -35,12 +35,15 @@ pub struct InterfaceCounters {
 pub fn read_proc_net_dev(proc_dir: &Path) -> io::Result<Vec<InterfaceCounters>> {
     let text = procfile::read(proc_dir.join("net/dev"))?;
     let mut interfaces = Vec::from_iter(text.lines().filter_map(parse_net_dev_line));
-    interfaces.retain(|interface| !is_unused_fallback_device(interface));
+    interfaces.retain(|interface| !is_idle_fallback_tunnel_device(interface));
     Ok(interfaces)
 }
 
 /// Returns how many packets a link has received, or `None` if it does not exist.
-pub fn read_received_packets(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<u64>> {
+pub fn read_received_packet_count(
+    netlink: &mut NetlinkSocket,
+    name: &str,
+) -> KernelResult<Option<u64>> {
     let message = RouteNetlinkMessage::GetLink(LinkUnspec::new_with_name(name).build());
     netlink.find_object(&message, |body| {
         let stats = find_attribute(body.get(IFINFOMSG_BYTES..)?, libc::IFLA_STATS64)?;
@@ -51,7 +54,7 @@ pub fn read_received_packets(netlink: &mut NetlinkSocket, name: &str) -> KernelR
 
 /// Returns whether the interface is an idle device such as `gre0`, which the kernel creates in each
 /// namespace once a tunnel module is loaded.
-fn is_unused_fallback_device(interface: &InterfaceCounters) -> bool {
+fn is_idle_fallback_tunnel_device(interface: &InterfaceCounters) -> bool {
     let no_traffic = OneWayTrafficCounters::default();
     interface.received == no_traffic
         && interface.sent == no_traffic

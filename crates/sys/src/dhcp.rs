@@ -25,7 +25,7 @@ use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use acquisition::LeaseRequest;
-use exchange::{AcquisitionOutcome, acquire_lease, start_acquisition};
+use exchange::{AcquisitionOutcome, acquire_lease, new_delayed_lease_acquisition};
 use message::{ClientMessage, Purpose};
 use netpipe_base::{Error, Result, ResultExt};
 use socket::{ClientSocket, FramePath, build_ethernet_frame};
@@ -54,8 +54,8 @@ pub fn request_lease(
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     let request = LeaseRequest { previous_address, timeout, stop_on_silence };
-    let mut acquisition = start_acquisition(request, Duration::ZERO)?;
-    let outcome = run_exchange(client_config, interrupt, async |socket| {
+    let mut acquisition = new_delayed_lease_acquisition(request, Duration::ZERO)?;
+    let outcome = run_dhcp_exchange_on_new_socket(client_config, interrupt, async |socket| {
         acquire_lease(&mut acquisition, client_config, socket).await
     })?;
 
@@ -68,7 +68,7 @@ pub fn request_lease(
     }
 }
 
-fn run_exchange<T>(
+fn run_dhcp_exchange_on_new_socket<T>(
     client_config: &Dhcp4ClientConfig,
     interrupt: &Interrupt,
     exchange: impl AsyncFnOnce(&ClientSocket) -> Result<T>,
@@ -150,7 +150,7 @@ pub fn send_release(
     let uninterrupted = Interrupt::default();
     let deadline = Instant::now() + NEXT_HOP_ARP_TIMEOUT;
     let replies = arp_probe::probe_neighbours_by_arp_or_ndp(
-        client_config.probe_source_interface(),
+        client_config.to_arp_probe_interface(),
         &[query],
         deadline,
         &uninterrupted,
@@ -163,7 +163,11 @@ pub fn send_release(
         destination: server,
         next_hop: *replies.macs.first().unwrap_or(&FramePath::BROADCAST.next_hop),
     };
-    send_once(client_config, path, Purpose::Release { address, server })
+    send_dhcp_message_without_awaiting_reply(
+        client_config,
+        path,
+        Purpose::Release { address, server },
+    )
 }
 
 /// Sends a DHCPDECLINE, which reports that the leased address is already in use (RFC 2131 section
@@ -171,10 +175,18 @@ pub fn send_release(
 pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Result<()> {
     let address = lease.address;
     let server = lease.server;
-    send_once(client_config, FramePath::BROADCAST, Purpose::Decline { address, server })
+    send_dhcp_message_without_awaiting_reply(
+        client_config,
+        FramePath::BROADCAST,
+        Purpose::Decline { address, server },
+    )
 }
 
-fn send_once(client_config: &Dhcp4ClientConfig, path: FramePath, purpose: Purpose) -> Result<()> {
+fn send_dhcp_message_without_awaiting_reply(
+    client_config: &Dhcp4ClientConfig,
+    path: FramePath,
+    purpose: Purpose,
+) -> Result<()> {
     let message = ClientMessage { purpose, xid: random_u32(), secs: 0 };
     let frame = build_ethernet_frame(client_config.mac, path, &message.encode(client_config));
     // A packet socket with protocol 0 receives no frames.

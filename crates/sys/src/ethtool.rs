@@ -21,7 +21,7 @@ struct EthtoolValue {
     data: u32,
 }
 
-pub fn get_tx_checksum(name: &IfName) -> io::Result<bool> {
+pub fn is_tx_checksum_offload_on(name: &IfName) -> io::Result<bool> {
     run_ethtool_ioctl(name, ETHTOOL_GTXCSUM, 0).map(|data| data != 0)
 }
 
@@ -31,7 +31,7 @@ pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
     run_ethtool_ioctl(name, ETHTOOL_STXCSUM, u32::from(on))?;
     // The kernel can accept the request and still leave the feature as it was, so the setting is
     // read back.
-    if get_tx_checksum(name)? == on {
+    if is_tx_checksum_offload_on(name)? == on {
         Ok(())
     } else {
         Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP))

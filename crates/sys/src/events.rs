@@ -138,7 +138,7 @@ impl RtnetlinkSubscription {
         ];
 
         let socket = open_subscribed_socket(NETLINK_ROUTE, &groups)?;
-        attach_neighbour_event_filter(&socket)?;
+        attach_bpf_dropping_neighbour_noise(&socket)?;
         // Ignore failure: with the default buffer size, a burst overflows the socket, which only
         // triggers a full rescan.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
@@ -177,7 +177,7 @@ impl RtnetlinkSubscription {
             // A namespace has been given an nsid. This is not reported as an event, but the new
             // nsid could be the host's own.
             if message_type(&self.datagram) == libc::RTM_NEWNSID {
-                self.look_up_unknown_host_nsid();
+                self.cache_host_nsid_if_unknown();
                 continue;
             }
 
@@ -191,7 +191,7 @@ impl RtnetlinkSubscription {
 
     /// Looks up the host's nsid unless it is known, because a newly assigned nsid may be the host's
     /// own. A failed lookup is retried on the next `RTM_NEWNSID`.
-    fn look_up_unknown_host_nsid(&mut self) {
+    fn cache_host_nsid_if_unknown(&mut self) {
         if self.host_nsid.is_none() {
             self.host_nsid = get_own_nsid().unwrap_or_default();
         }
@@ -313,7 +313,7 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 /// One is for a permanent entry, which may be a tunnel's peer. The other is for the next hop to
 /// another netpipe host, in `fe80::/96` or `169.254.128.0/17`. That entry is recognised by its
 /// address, because the kernel has already cleared its state (`neigh_delete`).
-fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
+fn attach_bpf_dropping_neighbour_noise(socket: &Socket) -> io::Result<()> {
     use libc::{
         BPF_ABS, BPF_ALU, BPF_AND, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W,
     };
@@ -390,7 +390,7 @@ impl FirewallSubscription {
         nftables.chain([self.legacy.as_fd()])
     }
 
-    /// Returns when [`FirewallSubscription::take_changed_namespaces`] must be called even if no
+    /// Returns when [`FirewallSubscription::take_nsids_with_firewall_changes`] must be called even if no
     /// descriptor is readable.
     pub fn next_poll_deadline(&self) -> Option<std::time::Instant> {
         self.legacy.debounce_deadline()
@@ -398,11 +398,11 @@ impl FirewallSubscription {
 
     /// Returns the nsids of the namespaces whose firewall has changed since the last call, with
     /// `None` for the host. Does not block.
-    pub fn take_changed_namespaces(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
+    pub fn take_nsids_with_firewall_changes(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
         const HOST: Option<i32> = None;
 
         let mut changed = BTreeSet::new();
-        if self.legacy.poll_changed() {
+        if self.legacy.take_debounced_iptables_change() {
             changed.insert(HOST);
         }
         let Some(socket) = &self.nftables else {

@@ -89,7 +89,7 @@ pub fn claim_or_create_fd<E>(
 
 /// Returns the names that start with `prefix`, of the inherited descriptors that this process has
 /// not taken yet.
-pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
+pub fn list_unclaimed_inherited_fd_names(prefix: &str) -> Vec<String> {
     let stored_fds = lock_ignoring_poison(&STORED_FDS);
     stored_fds
         .iter()
@@ -109,13 +109,13 @@ pub fn socket_activated_listener() -> Option<UnixListener> {
 /// Re-executes this process with the same arguments, passing on all stored descriptors. Returns
 /// only on failure.
 pub fn reexec_with_stored_fds() -> Error {
-    let mut command = command_for_this_program();
+    let mut command = build_reexec_command();
     let stored_fds = lock_ignoring_poison(&STORED_FDS);
     pass_fds_to_command(&stored_fds, &mut command);
     Error::failed("cannot start again with the new settings").with_cause(command.exec())
 }
 
-fn command_for_this_program() -> Command {
+fn build_reexec_command() -> Command {
     let executable = env::current_exe().unwrap_or_default();
     // After an upgrade, the path ends in " (deleted)". Without that suffix, it names the new
     // executable.

@@ -48,8 +48,8 @@ impl ConnectionKeptAcrossRestart {
 
     /// Takes over the connections that the previous process stored under names with this prefix.
     /// Closes those that have exceeded `MAX_RESTARTS_PER_REQUEST`.
-    pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
-        fd_store::list_unclaimed_names(prefix)
+    pub fn claim_inherited_connections(prefix: &str) -> impl Iterator<Item = Self> + use<> {
+        fd_store::list_unclaimed_inherited_fd_names(prefix)
             .into_iter()
             .filter_map(|name| Self::claim_and_count_restart(&name))
     }
@@ -76,7 +76,7 @@ impl ConnectionKeptAcrossRestart {
     }
 
     /// Returns whether the next read must leave its bytes in the socket.
-    fn should_peek(&self) -> bool {
+    fn must_leave_request_bytes_in_socket(&self) -> bool {
         self.store_guard.is_some() && self.peeked_bytes < MAX_PRESERVED_REQUEST_BYTES
     }
 
@@ -126,7 +126,7 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> IoPoll {
-        while self.should_peek() {
+        while self.must_leave_request_bytes_in_socket() {
             ready!(self.socket.poll_read_ready(cx))?;
             let is_closed = self.is_read_closed()?;
             // A peek that finds nothing new fails and clears the socket's readiness, so the next

@@ -130,7 +130,7 @@ fn dump_entries_of_link<T>(
 }
 
 /// Builds the permanent entry by which `link` sends frames for `mac` to `remote`.
-fn build_vxlan_entry(link: u32, mac: Mac, remote: IpAddr) -> NeighbourMessage {
+fn build_vxlan_fdb_message(link: u32, mac: Mac, remote: IpAddr) -> NeighbourMessage {
     let mut message = build_empty_fdb_message();
     message.header.ifindex = link;
     message.attributes = vec![
@@ -187,7 +187,7 @@ pub fn delete_duplicate_flood_entry(
 /// entries by port, and treats port 0 as the link's default port (`vxlan_xmit_one` in
 /// drivers/net/vxlan/vxlan_core.c).
 fn build_duplicate_flood_entry(link: u32, remote: IpAddr) -> NeighbourMessage {
-    let mut entry = build_vxlan_entry(link, Mac(FLOOD_MAC), remote);
+    let mut entry = build_vxlan_fdb_message(link, Mac(FLOOD_MAC), remote);
     entry.attributes.push(NeighbourAttribute::Port(0));
     entry
 }
@@ -203,7 +203,7 @@ pub fn set_vxlan_remote_for_mac(
     // The all-zero MAC has one destination for each peer, so a new one joins the others. A real MAC
     // is on one host, so a new destination replaces the old one.
     let mode = if mac.0 == FLOOD_MAC { NLM_F_APPEND } else { NLM_F_REPLACE };
-    let message = RouteNetlinkMessage::NewNeighbour(build_vxlan_entry(link, mac, remote));
+    let message = RouteNetlinkMessage::NewNeighbour(build_vxlan_fdb_message(link, mac, remote));
     netlink.send_change(&message, NLM_F_CREATE | mode)
 }
 
@@ -213,7 +213,7 @@ pub fn delete_vxlan_remote_for_mac(
     mac: Mac,
     remote: IpAddr,
 ) -> KernelResult<bool> {
-    let message = build_vxlan_entry(link, mac, remote);
+    let message = build_vxlan_fdb_message(link, mac, remote);
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(message))
 }
 
@@ -236,7 +236,7 @@ pub fn delete_learned_from_remote(
 }
 
 /// Builds a message about the entry for `mac` in `vlan`, in the table of the bridge of `port`.
-fn build_bridge_entry(port: u32, vlan: VlanId, mac: Mac) -> NeighbourMessage {
+fn build_bridge_fdb_message(port: u32, vlan: VlanId, mac: Mac) -> NeighbourMessage {
     let mut message = build_empty_fdb_message();
     message.header.ifindex = port;
     message.header.state = NeighbourState::empty();
@@ -250,20 +250,20 @@ fn build_bridge_entry(port: u32, vlan: VlanId, mac: Mac) -> NeighbourMessage {
 
 /// Makes the bridge send frames for `mac` to `port`, also after it has seen that MAC on another port.
 pub fn pin_mac(netlink: &mut NetlinkSocket, port: u32, vlan: VlanId, mac: Mac) -> KernelResult<()> {
-    let mut message = build_bridge_entry(port, vlan, mac);
+    let mut message = build_bridge_fdb_message(port, vlan, mac);
     message.header.state = NeighbourState::NoArp;
     message.header.flags |= NeighbourFlags::Sticky;
     let message = RouteNetlinkMessage::NewNeighbour(message);
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-pub fn is_mac_pinned(
+pub fn has_static_fdb_entry_for_mac(
     netlink: &mut NetlinkSocket,
     port: u32,
     vlan: VlanId,
     mac: Mac,
 ) -> KernelResult<bool> {
-    let message = RouteNetlinkMessage::GetNeighbour(build_bridge_entry(port, vlan, mac));
+    let message = RouteNetlinkMessage::GetNeighbour(build_bridge_fdb_message(port, vlan, mac));
     let is_pinned = netlink.find_object(&message, |body| {
         RawNeighbourEntry::parse(body).map(|entry| entry.link == port && entry.is_static())
     })?;
@@ -289,7 +289,7 @@ pub fn list_permanent_vxlan_entries(
 }
 
 /// Lists the MACs that a VXLAN link sends to one remote host each, with that host.
-pub fn list_remotes_of_macs(
+pub fn list_vxlan_mac_to_remote_ip_entries(
     netlink: &mut NetlinkSocket,
     link: u32,
 ) -> KernelResult<Vec<(Mac, IpAddr)>> {
@@ -309,7 +309,7 @@ pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<PermanentEntry> {
 }
 
 /// Parses the link and the address of a neighbour entry. Returns `None` for a static entry.
-pub(super) fn parse_dynamic_entry(body: &[u8]) -> Option<(u32, IpAddr)> {
+pub(super) fn parse_non_static_neighbour(body: &[u8]) -> Option<(u32, IpAddr)> {
     let entry = RawNeighbourEntry::parse(body).filter(|entry| !entry.is_static())?;
     Some((entry.link, entry.destination()?))
 }

@@ -51,7 +51,8 @@ impl ScratchNetns {
 
         // Macvlan, ipvlan and VLAN links need a parent link. If creating the parent fails, their
         // tests will fail too.
-        let _ = create_link(&mut netlink, build_veth(PARENT_LINK_NAME, PARENT_PEER_NAME));
+        let _ =
+            create_link(&mut netlink, build_veth_pair_message(PARENT_LINK_NAME, PARENT_PEER_NAME));
         let [parent, ipvlan_parent] = [PARENT_LINK_NAME, PARENT_PEER_NAME]
             .map(|name| link::require_index_by_name(&mut netlink, name).unwrap_or(NO_LINK));
         Ok(Self { netlink, parent, ipvlan_parent })
@@ -108,7 +109,7 @@ impl ScratchNetns {
     }
 }
 
-fn build_veth(name: &str, peer_name: &str) -> LinkMessage {
+fn build_veth_pair_message(name: &str, peer_name: &str) -> LinkMessage {
     let mut peer = LinkUnspec::new_with_name(peer_name).build();
     peer.attributes.extend(link::ONE_QUEUE);
     let mut message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
@@ -217,7 +218,7 @@ impl KernelLinkFeature {
         const VXLAN_PORT: u16 = 4789;
 
         match self {
-            Self::Veth => build_veth(name, "peer0"),
+            Self::Veth => build_veth_pair_message(name, "peer0"),
             Self::Bridge => LinkBridge::new(name).build(),
             Self::VlanFiltering => LinkBridge::new(name).vlan_filtering(true).build(),
             Self::Macvlan => LinkMacVlan::new(name, parent, MacVlanMode::Bridge).build(),

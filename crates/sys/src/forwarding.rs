@@ -27,14 +27,14 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 
 /// Returns the sysctl that must be enabled for the host to forward packets that arrive on `link`,
 /// or `None` if the host already forwards them or the sysctls cannot be read.
-pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
+pub fn find_sysctl_blocking_forwarding(family: IpFamily, link: &str) -> Option<String> {
     let ipv6 = family == IpFamily::V6;
     let global_key = global_sysctl_key(ipv6);
     let link_key = link_sysctl_key(ipv6, link);
 
-    if read_switch(global_key) == Switch::Off {
+    if read_on_off_sysctl(global_key) == Switch::Off {
         // In both families, the link's own sysctl can still enable forwarding.
-        return match read_switch(&link_key) {
+        return match read_on_off_sysctl(&link_key) {
             Switch::On => None,
             Switch::Off | Switch::Unreadable => Some(global_key.to_owned()),
         };
@@ -43,7 +43,7 @@ pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
     match family {
         // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the
         // value of every interface.
-        IpFamily::V4 => (read_switch(&link_key) == Switch::Off).then_some(link_key),
+        IpFamily::V4 => (read_on_off_sysctl(&link_key) == Switch::Off).then_some(link_key),
         IpFamily::V6 => None,
     }
 }
@@ -55,7 +55,7 @@ enum Switch {
     Unreadable,
 }
 
-fn read_switch(key: &str) -> Switch {
+fn read_on_off_sysctl(key: &str) -> Switch {
     match sysctl::get(key) {
         Some(value) if value == "0" => Switch::Off,
         Some(_) => Switch::On,

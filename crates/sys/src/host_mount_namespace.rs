@@ -64,7 +64,7 @@ pub fn enter_host_mount_namespace(
     // Save and translate everything that is visible only from inside the container.
     let container_namespace = File::open("/proc/self/ns/mnt")?;
     let container = ContainerFilesystem::capture()?;
-    let mut host_paths = find_host_paths(files);
+    let mut host_paths = map_container_files_to_host_paths(files);
     let host_working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
@@ -72,7 +72,7 @@ pub fn enter_host_mount_namespace(
     // as the one that the container had under that path.
     let is_expected_host = is_same_file(landmark, &container.path_via_saved_root(landmark));
     if !is_expected_host {
-        return_to_container(container_namespace, &container)?;
+        reenter_container_mount_namespace(container_namespace, &container)?;
         return Ok(None);
     }
 
@@ -86,7 +86,7 @@ pub fn enter_host_mount_namespace(
 }
 
 /// Translates the container's `files`, and omits those whose host path is unknown.
-fn find_host_paths(files: Vec<PathBuf>) -> HostPaths {
+fn map_container_files_to_host_paths(files: Vec<PathBuf>) -> HostPaths {
     let mut host_paths = HostPaths::new();
     for file in files {
         if let Some(on_host) = mounts::path_on_host(&file) {
@@ -96,7 +96,10 @@ fn find_host_paths(files: Vec<PathBuf>) -> HostPaths {
     host_paths
 }
 
-fn return_to_container(namespace: File, container: &ContainerFilesystem) -> io::Result<()> {
+fn reenter_container_mount_namespace(
+    namespace: File,
+    container: &ContainerFilesystem,
+) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     env::set_current_dir(&container.working_directory)
 }

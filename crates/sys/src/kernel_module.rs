@@ -28,7 +28,7 @@ pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
 
     // A line of modules.dep lists the path of a module, and then the paths of its dependencies. A
     // module without a line is treated as having no dependencies.
-    find_dep_line(&modules_dep, module)
+    find_modules_dep_line(&modules_dep, module)
         .unwrap_or(module)
         .split_ascii_whitespace()
         .filter_map(module_file_stem)
@@ -52,10 +52,10 @@ fn read_proc_modules() -> String {
 /// Returns whether the modules.dep text has a line for `module`, such as
 /// `kernel/net/sched/sch_tbf.ko.xz: …`.
 fn is_in_modules_dep(modules_dep: &str, module: &str) -> bool {
-    find_dep_line(modules_dep, module).is_some()
+    find_modules_dep_line(modules_dep, module).is_some()
 }
 
-fn find_dep_line<'a>(modules_dep: &'a str, module: &str) -> Option<&'a str> {
+fn find_modules_dep_line<'a>(modules_dep: &'a str, module: &str) -> Option<&'a str> {
     modules_dep.lines().find(|line| {
         let path = line.split(':').next();
         path.and_then(module_file_stem) == Some(module)

@@ -245,7 +245,7 @@ fn open_bound_socket(
     };
 
     let link_during_bind =
-        if must_bind_before_setting_link(transport, address) { ANY_IFINDEX } else { ifindex };
+        if must_bind_address_before_device(transport, address) { ANY_IFINDEX } else { ifindex };
     set_link(link_during_bind)?;
     // Allow binding to an address that the host does not have at the moment.
     socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
@@ -276,8 +276,8 @@ fn open_single_family_socket(transport: L4Protocol, address: SocketAddr) -> nix:
 ///
 /// Binding a specific IPv6 address fails if the socket's link does not exist, as with a
 /// reservation. So a TCP socket gets its link afterwards. A UDP socket does not, because
-/// `is_udp_port_reserved` could not recognise it as a reservation.
-fn must_bind_before_setting_link(transport: L4Protocol, address: SocketAddr) -> bool {
+/// `probe_udp_port_reserved_by_netpipe` could not recognise it as a reservation.
+fn must_bind_address_before_device(transport: L4Protocol, address: SocketAddr) -> bool {
     transport == L4Protocol::Tcp && address.is_ipv6() && !address.ip().is_unspecified()
 }
 
@@ -321,7 +321,7 @@ fn parse_proc_net_address(hex: &str) -> Option<IpAddr> {
 /// - A server that is bound to no link makes both fail.
 /// - A server that is bound to a real link lets both succeed.
 /// - A reservation makes just the bind on `NONEXISTENT_IFINDEX` fail.
-fn is_udp_port_reserved(address: SocketAddr) -> bool {
+fn probe_udp_port_reserved_by_netpipe(address: SocketAddr) -> bool {
     let can_bind =
         |link| open_bound_socket(L4Protocol::Udp, address, link, AddressReuse::Never).is_ok();
     // Each thread has its own index, so that concurrent trials on it do not conflict.
@@ -352,7 +352,9 @@ fn find_unreserved_udp_sockets(
     text.lines()
         .filter_map(BoundSocket::parse_proc_net_udp_line)
         .filter(|socket| is_relevant_port(socket.port))
-        .filter(|socket| !is_udp_port_reserved(SocketAddr::new(socket.address, socket.port)))
+        .filter(|socket| {
+            !probe_udp_port_reserved_by_netpipe(SocketAddr::new(socket.address, socket.port))
+        })
         .collect()
 }
 
@@ -360,10 +362,11 @@ fn describe_socket_process(inode: u32) -> Option<String> {
     // In `/proc/<PID>/fd`, a socket is a symlink whose target names the socket's inode.
     let fd_target = format!("socket:[{inode}]");
     let mut processes = fs::read_dir("/proc").ok()?.flatten();
-    processes.find_map(|process| describe_process_if_holding(&process, Path::new(&fd_target)))
+    processes
+        .find_map(|process| describe_process_if_it_owns_socket(&process, Path::new(&fd_target)))
 }
 
-fn describe_process_if_holding(process: &fs::DirEntry, socket: &Path) -> Option<String> {
+fn describe_process_if_it_owns_socket(process: &fs::DirEntry, socket: &Path) -> Option<String> {
     let pid: u32 = process.file_name().to_str()?.parse().ok()?;
     let mut fds = fs::read_dir(process.path().join("fd")).ok()?.flatten();
     let is_the_socket =

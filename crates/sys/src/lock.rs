@@ -116,8 +116,8 @@ pub fn try_acquire_exclusive(
 /// The wait has up to three stages:
 ///
 /// - A short, silent one, in this function.
-/// - A longer silent one if netpipe's daemon holds the lock, in `announce_and_wait`.
-/// - `LOCK_WAIT_TIMEOUT` after the notice to the user, also in `announce_and_wait`.
+/// - A longer silent one if netpipe's daemon holds the lock, in `print_lock_holder_and_wait`.
+/// - `LOCK_WAIT_TIMEOUT` after the notice to the user, also in `print_lock_holder_and_wait`.
 ///
 /// After a timeout, the thread stays blocked until it gets the lock or the process exits.
 fn acquire_with_timeout(
@@ -140,7 +140,7 @@ fn acquire_with_timeout(
 
     // Most waits are short, so the first moments pass without a word to the user.
     if !interrupt.wait_readable(&thread_done, wait_notice::NOTICE_DELAY)? {
-        keep_waiting_or_fail(&thread_done, inode, name, interrupt)?;
+        wait_for_lock_or_report_holder(&thread_done, inode, name, interrupt)?;
     }
     match thread.join() {
         Ok(result) => result.map_err(|errno| lock_failed_error(path, errno)),
@@ -163,7 +163,7 @@ fn lock_retrying_on_signal(mut file: File, mode: FlockArg) -> nix::Result<Flock<
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Waits until the locking thread is done, or fails with an error that names the lock's holder.
-fn keep_waiting_or_fail(
+fn wait_for_lock_or_report_holder(
     thread_done: &UnixStream,
     inode: u64,
     name: &str,
@@ -172,11 +172,13 @@ fn keep_waiting_or_fail(
     let holder = LockHolder::find(inode);
     // A holder that has already made this process time out is probably stuck. Waiting for it again
     // for each further lock would multiply the delay.
-    if !holder.has_timed_out_before() && announce_and_wait(thread_done, &holder, name, interrupt)? {
+    if !holder.did_wait_for_holder_time_out_before()
+        && print_lock_holder_and_wait(thread_done, &holder, name, interrupt)?
+    {
         return Ok(());
     }
 
-    holder.remember_timeout();
+    holder.remember_holder_pid_timed_out();
     let holder_description = &holder.description;
     Err(Error::unreachable(format!(
         "{holder_description} has been working on `{name}` for {} seconds",
@@ -187,7 +189,7 @@ fn keep_waiting_or_fail(
 
 /// Tells the user who holds the lock, and waits. Returns whether the locking thread was done in
 /// time.
-fn announce_and_wait(
+fn print_lock_holder_and_wait(
     thread_done: &UnixStream,
     holder: &LockHolder,
     name: &str,
@@ -195,7 +197,9 @@ fn announce_and_wait(
 ) -> Result<bool> {
     // The agent, netpipe's daemon, often does the same work as a command, so report waiting for it
     // only if that takes long.
-    if holder.is_agent() && interrupt.wait_readable(thread_done, 4 * wait_notice::NOTICE_DELAY)? {
+    if holder.is_lock_holder_the_agent()
+        && interrupt.wait_readable(thread_done, 4 * wait_notice::NOTICE_DELAY)?
+    {
         return Ok(true);
     }
 
@@ -224,7 +228,7 @@ impl LockHolder {
         Self { pid, description }
     }
 
-    fn is_agent(&self) -> bool {
+    fn is_lock_holder_the_agent(&self) -> bool {
         self.description.starts_with("`netpipe agent`")
     }
 
@@ -232,13 +236,13 @@ impl LockHolder {
         self.pid == Some(std::process::id())
     }
 
-    fn has_timed_out_before(&self) -> bool {
+    fn did_wait_for_holder_time_out_before(&self) -> bool {
         self.pid.is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
     }
 
     /// Notes that waiting for this holder has timed out, unless its PID is unknown or is this
     /// process's own.
-    fn remember_timeout(&self) {
+    fn remember_holder_pid_timed_out(&self) {
         if let Some(pid) = self.pid
             && !self.is_this_process()
         {
@@ -285,7 +289,7 @@ pub fn try_acquire_pid_lock(
             // The lock is refused if another process holds it exclusively, but also while one
             // briefly holds it shared to read the PID. Give up only in the first case.
             Err((file, Errno::EWOULDBLOCK)) => {
-                if has_exclusive_owner(file) {
+                if is_file_exclusively_locked(file) {
                     return Ok(None);
                 }
                 // Another process only read the owner's PID, under a brief shared lock.
@@ -310,7 +314,7 @@ pub fn try_acquire_pid_lock(
 
 /// Returns whether some process holds `file` exclusively. The test is whether a shared lock is
 /// refused.
-fn has_exclusive_owner(file: File) -> bool {
+fn is_file_exclusively_locked(file: File) -> bool {
     Flock::lock(file, FlockArg::LockSharedNonblock).is_err()
 }
 

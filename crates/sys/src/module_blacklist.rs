@@ -110,7 +110,8 @@ fn find_blocking_modprobe_line(
         let blocks = match *command {
             "blacklist" => aliased_module.is_some_and(is_named),
             "install" => {
-                needed_modules.iter().any(|module| is_named(module)) && !loads_a_module(arguments)
+                needed_modules.iter().any(|module| is_named(module))
+                    && !command_calls_modprobe_or_insmod(arguments)
             }
             _ => false,
         };
@@ -124,7 +125,7 @@ fn find_blocking_modprobe_line(
 /// Returns whether the shell command of an `install` line calls modprobe or insmod. That command
 /// runs instead of loading the module, so a command that calls neither, such as `/bin/true`, blocks
 /// the module.
-fn loads_a_module(shell_words: &[&str]) -> bool {
+fn command_calls_modprobe_or_insmod(shell_words: &[&str]) -> bool {
     shell_words.iter().any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
 }
 

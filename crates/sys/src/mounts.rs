@@ -91,7 +91,7 @@ fn candidate_host_paths(
 
 /// Calls `find` now and after each change to the mounts of process `pid`, until `find` returns a
 /// value or `timeout` passes. Returns `None` at once if the process does not exist.
-pub fn watch_mounts_until_found<T>(
+pub fn retry_on_mount_changes_until_found<T>(
     pid: i32,
     timeout: Duration,
     find: impl Fn() -> Option<T>,
@@ -143,7 +143,10 @@ fn parse_mount_id(fdinfo: &str) -> Option<u64> {
 
 /// Returns the mount points below `directory` that are not themselves below another such mount
 /// point. Moving these mounts, or binding them with MS_REC, includes all nested mounts.
-pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path) -> Vec<&'a Path> {
+pub fn outermost_mount_points_under_dir<'a>(
+    mounts: &'a [MountInfo],
+    directory: &Path,
+) -> Vec<&'a Path> {
     let mut points: Vec<&Path> = mounts
         .iter()
         .map(|mount| mount.point.as_path())
@@ -214,7 +217,9 @@ fn unescape_octal(field: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{MountInfo, find_mount_at, list, parse_mountinfo_line, topmost_mount_points_below};
+    use super::{
+        MountInfo, find_mount_at, list, outermost_mount_points_under_dir, parse_mountinfo_line,
+    };
     use std::path::Path;
 
     fn sample_mount(point: &str) -> MountInfo {
@@ -261,7 +266,7 @@ mod tests {
         let mounts = ["/sys", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup", "/sys/fs/cgroup-x", "/sysfs"]
             .map(sample_mount);
         assert_eq!(
-            topmost_mount_points_below(&mounts, Path::new("/sys")),
+            outermost_mount_points_under_dir(&mounts, Path::new("/sys")),
             [Path::new("/sys/fs/cgroup"), Path::new("/sys/fs/cgroup-x")]
         );
     }

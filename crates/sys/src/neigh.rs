@@ -66,7 +66,7 @@ pub fn list_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpA
 /// Lists the neighbours that the kernel has asked for, with or without success, as link index and IP address.
 pub fn list_dynamic(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr)>> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    netlink.dump_with_parser(&request, crate::fdb::parse_dynamic_entry)
+    netlink.dump_with_parser(&request, crate::fdb::parse_non_static_neighbour)
 }
 
 /// Deletes a neighbour entry. Returns whether the entry existed.

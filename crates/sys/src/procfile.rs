@@ -108,7 +108,7 @@ impl FileCacheEntries {
         }
     }
 
-    fn insert_setting(&mut self, directory: &Path, name: &'static str, text: String) {
+    fn cache_settings_file_text(&mut self, directory: &Path, name: &'static str, text: String) {
         let files = self.settings.entry(directory.into()).or_default();
         files.retain(|(file_name, _)| *file_name != name);
         files.push((name, (Instant::now(), text)));
@@ -170,7 +170,7 @@ impl OpenFileCache {
     /// parent. Returns `None` on any failure.
     fn try_open_relative_to_parent(&self, directory: &Path, name: &str) -> Option<File> {
         let (parent_path, directory_name) = directory.to_str()?.rsplit_once('/')?;
-        let parent = self.find_or_open_parent(parent_path)?;
+        let parent = self.get_or_open_cached_dir_handle(parent_path)?;
         let relative_path = [directory_name, name].join("/");
         let fd = openat(parent, relative_path.as_str(), OFlag::O_CLOEXEC, Mode::empty());
         fd.ok().map(File::from)
@@ -178,7 +178,7 @@ impl OpenFileCache {
 
     /// Returns the cached handle of the directory `path`, opening it in the first free slot if
     /// necessary. Returns `None` if it could not be opened, or other directories fill all slots.
-    fn find_or_open_parent(&self, path: &str) -> Option<&File> {
+    fn get_or_open_cached_dir_handle(&self, path: &str) -> Option<&File> {
         // Slots fill from the front, so the loop reaches either the slot of `path` or a free one to
         // claim.
         for slot in &self.parents {
@@ -224,7 +224,11 @@ impl OpenFileCache {
     }
 
     /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
-    pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
+    pub fn read_settings_file_with_ttl_cache(
+        &self,
+        directory: &Path,
+        name: &'static str,
+    ) -> String {
         // A cache that keeps no files open serves a command that reads each file once, so
         // remembering the contents would be useless.
         if !self.keeps_files_open() {
@@ -239,13 +243,13 @@ impl OpenFileCache {
         }
 
         let text = self::read(directory.join(name)).unwrap_or_default();
-        self.lock_for_write().insert_setting(directory, name, text.clone());
+        self.lock_for_write().cache_settings_file_text(directory, name, text.clone());
         text
     }
 
     /// Closes the files of every directory for which `should_keep` is false. An open file would
     /// keep a deleted cgroup alive in the kernel.
-    pub fn retain_directories(&self, should_keep: impl Fn(&Path) -> bool) {
+    pub fn evict_files_of_unwanted_directories(&self, should_keep: impl Fn(&Path) -> bool) {
         let mut entries = self.lock_for_write();
         let should_keep = |directory: &OsString| should_keep(Path::new(directory));
         entries.open.retain(|directory, _| should_keep(directory));
@@ -322,8 +326,8 @@ mod tests {
                 assert_eq!(files.read(directory.path(), "number"), text);
             }
 
-            assert_eq!(files.read_cached_setting(directory.path(), "number"), "2\n");
-            files.retain_directories(|_| false);
+            assert_eq!(files.read_settings_file_with_ttl_cache(directory.path(), "number"), "2\n");
+            files.evict_files_of_unwanted_directories(|_| false);
             assert_eq!(files.read(directory.path(), "none"), "");
         }
     }

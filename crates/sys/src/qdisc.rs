@@ -156,7 +156,7 @@ pub struct SharedRateLimit {
 impl SharedRateLimit {
     /// Returns whether `link` has this limit. Any other queue will do too, such as the tbf's own
     /// FIFO, but a tbf whose queue was deleted drops everything.
-    pub fn is_on_link(&self, qdiscs: &[Qdisc], link: u32) -> bool {
+    pub fn is_rate_limit_installed_on_link(&self, qdiscs: &[Qdisc], link: u32) -> bool {
         let root = ShapingQdiscs { netem: None, tbf: Some(self.tbf) };
         let is_right_queue = |queue: &Qdisc| match queue.fq_codel {
             Some(actual) if queue.handle == FQ_CODEL_HANDLE => {
@@ -197,7 +197,7 @@ impl ShapingQdiscs {
     /// Returns whether the burst is smaller than in `before`, so that the queue must go. A tbf checks
     /// a packet's size only on arrival. A queued one that exceeds the new burst would never get
     /// enough tokens, and block the link for good (`tbf_dequeue` in net/sched/sch_tbf.c).
-    pub fn shrinks_burst_of(&self, before: &Self) -> bool {
+    pub fn has_smaller_tbf_burst_than(&self, before: &Self) -> bool {
         self.tbf
             .zip(before.tbf)
             .is_some_and(|(new, old)| new.burst < old.burst && !new.matches_within_rounding(&old))
@@ -259,7 +259,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
 }
 
 pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOwnership {
-    let Some(root) = find_configured_qdisc(qdiscs, link, TC_H_ROOT) else {
+    let Some(root) = find_non_default_qdisc(qdiscs, link, TC_H_ROOT) else {
         return RootQdiscOwnership::KernelDefault;
     };
     if let Some(tbf) = root.netpipe_tbf() {
@@ -271,7 +271,7 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
 
     // The root qdisc is netpipe's netem. Its child should be netpipe's tbf or nothing; any other
     // child was added by someone else, and sets `has_foreign_options`.
-    let child = find_configured_qdisc(qdiscs, link, NETEM_CLASS_ID);
+    let child = find_non_default_qdisc(qdiscs, link, NETEM_CLASS_ID);
     let tbf = child.and_then(Qdisc::netpipe_tbf);
     let has_foreign_child = child.is_some() && tbf.is_none();
     netem.has_foreign_options |= has_foreign_child;
@@ -280,7 +280,7 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
 
 /// Finds the link's qdisc below `parent`, unless it is the default. The default qdisc always has
 /// handle 0, whichever kind the administrator has chosen for it.
-fn find_configured_qdisc(qdiscs: &[Qdisc], link: u32, parent: u32) -> Option<&Qdisc> {
+fn find_non_default_qdisc(qdiscs: &[Qdisc], link: u32, parent: u32) -> Option<&Qdisc> {
     qdiscs.iter().find(|qdisc| qdisc.link == link && qdisc.parent == parent && qdisc.handle != 0)
 }
 
@@ -320,13 +320,17 @@ pub fn set_tbf(
 }
 
 /// Returns whether another program has replaced the queue of netpipe's tbf.
-pub fn has_foreign_tbf_queue(qdiscs: &[Qdisc], link: u32) -> bool {
-    find_configured_qdisc(qdiscs, link, TBF_CLASS_ID)
+pub fn has_foreign_child_qdisc_under_tbf(qdiscs: &[Qdisc], link: u32) -> bool {
+    find_non_default_qdisc(qdiscs, link, TBF_CLASS_ID)
         .is_some_and(|queue| queue.handle != FQ_CODEL_HANDLE)
 }
 
 /// Makes fq_codel the queue of netpipe's tbf, or updates it. Fails with ENOENT if the kernel lacks it.
-pub fn set_fq_codel(netlink: &mut NetlinkSocket, link: u32, queue: &FqCodel) -> KernelResult<()> {
+pub fn set_fq_codel_as_tbf_child(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    queue: &FqCodel,
+) -> KernelResult<()> {
     let message = build_tc_message(link, FQ_CODEL_HANDLE, TBF_CLASS_ID);
     replace(netlink, message, "fq_codel", encode_fq_codel_options(queue))
 }
@@ -426,7 +430,7 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
             TCA_NETEM_REORDER => netem.reorder = parse_u32_at(value, 0)?,
             _ => {}
         }
-        if is_foreign_netem_option(kind, value) {
+        if is_netem_option_netpipe_never_sets(kind, value) {
             netem.has_foreign_options = true;
         }
     }
@@ -434,7 +438,7 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
     Some(netem)
 }
 
-fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
+fn is_netem_option_netpipe_never_sets(kind: u16, value: &[u8]) -> bool {
     match kind {
         // Correlations make each random choice depend on the previous one. netpipe writes zeros
         // here.

@@ -105,7 +105,7 @@ pub fn probe_for_broadcast_loop(
 ) -> Option<OutletIndex> {
     // Open the sockets that capture other hosts' broadcasts first, so that they collect traffic
     // while the probe runs.
-    let mut taps = open_storm_taps(outlets)?;
+    let mut taps = open_broadcast_capture_sockets(outlets)?;
     let probe = LoopProbe {
         outlets,
         socket: open_filtered_packet_socket(
@@ -119,8 +119,9 @@ pub fn probe_for_broadcast_loop(
         interrupt,
     };
 
-    let looping_outlet =
-        probe.run_rounds().or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
+    let looping_outlet = probe
+        .run_loop_probe_rounds()
+        .or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
 
     // Closing a packet socket is slow, so hand all of them to the background together.
     taps.push(probe.socket);
@@ -131,7 +132,7 @@ pub fn probe_for_broadcast_loop(
 /// Opens sockets that capture other hosts' broadcasts, on the links with the highest indexes: the
 /// newest links are the most likely to have closed a loop. Returns `None` if `outlets` is empty, or
 /// a socket cannot be opened.
-fn open_storm_taps(outlets: &[Outlet<'_>]) -> Option<Vec<OwnedFd>> {
+fn open_broadcast_capture_sockets(outlets: &[Outlet<'_>]) -> Option<Vec<OwnedFd>> {
     const MAX_TAPS: usize = 4;
 
     let links = BTreeSet::from_iter(outlets.iter().map(|outlet| outlet.link.index));
@@ -177,10 +178,12 @@ struct LoopProbe<'a> {
 
 impl LoopProbe<'_> {
     /// Sends a few rounds of broadcasts, and returns the first outlet whose frame comes back twice.
-    fn run_rounds(&self) -> Option<OutletIndex> {
+    fn run_loop_probe_rounds(&self) -> Option<OutletIndex> {
         for (round, timeout) in (0..).zip(PROBE_ROUND_TIMEOUTS) {
             let has_sent_all = self.send_broadcasts(round);
-            if has_sent_all && let Some(outlet_index) = self.wait_for_loop(timeout) {
+            if has_sent_all
+                && let Some(outlet_index) = self.wait_for_probe_frame_to_return_twice(timeout)
+            {
                 return Some(outlet_index);
             }
         }
@@ -217,15 +220,19 @@ impl LoopProbe<'_> {
         Some(FrameId::from_bytes(*after_token.first_chunk()?))
     }
 
-    fn wait_for_loop(&self, timeout: Duration) -> Option<OutletIndex> {
+    fn wait_for_probe_frame_to_return_twice(&self, timeout: Duration) -> Option<OutletIndex> {
         wait_for_matching_frame(&self.socket, timeout, self.interrupt, |frame, link| {
-            self.record_frame(frame, link)
+            self.record_returned_probe_and_detect_loop(frame, link)
         })
     }
 
     /// Records a probe frame that has come back on the link that sent it. A second return of the
     /// same frame means a loop.
-    fn record_frame(&self, frame: &[u8], link: LinkIndex) -> Option<OutletIndex> {
+    fn record_returned_probe_and_detect_loop(
+        &self,
+        frame: &[u8],
+        link: LinkIndex,
+    ) -> Option<OutletIndex> {
         let id = self.parse_frame_id(frame)?;
         let outlet_index = OutletIndex::from(id.outlet_index);
         // The socket receives on all links, so it also sees the broadcast spread to other links.
@@ -248,12 +255,15 @@ impl LoopProbe<'_> {
         // second return, and do not judge by the other traffic.
         let has_any_frame_returned = !self.returned_frames.borrow().is_empty();
         if has_any_frame_returned {
-            return self.wait_for_loop(LATE_PROBE_TIMEOUT);
+            return self.wait_for_probe_frame_to_return_twice(LATE_PROBE_TIMEOUT);
         }
 
         // On a busy segment, the frames may still be in the queues.
-        let may_be_delayed = expects_storm && taps.iter().any(try_read_storm_threshold);
-        if may_be_delayed && let Some(outlet_index) = self.wait_for_loop(LATE_PROBE_TIMEOUT) {
+        let may_be_delayed = expects_storm && taps.iter().any(drain_frames_and_detect_storm);
+        if may_be_delayed
+            && let Some(outlet_index) =
+                self.wait_for_probe_frame_to_return_twice(LATE_PROBE_TIMEOUT)
+        {
             return Some(outlet_index);
         }
 
@@ -265,7 +275,7 @@ impl LoopProbe<'_> {
 }
 
 /// Consumes up to `STORM_THRESHOLD_FRAMES` queued frames, and returns whether there were that many.
-fn try_read_storm_threshold(tap: &OwnedFd) -> bool {
+fn drain_frames_and_detect_storm(tap: &OwnedFd) -> bool {
     (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok())
 }
 

@@ -146,7 +146,11 @@ impl Interrupt {
 
     /// Starts a timer for a loop that tries something every `interval`, until `timeout` has passed
     /// or a signal arrives.
-    pub fn retry_timer(&self, timeout: Duration, interval: Duration) -> InterruptibleRetryTimer {
+    pub fn new_interruptible_retry_timer(
+        &self,
+        timeout: Duration,
+        interval: Duration,
+    ) -> InterruptibleRetryTimer {
         InterruptibleRetryTimer {
             interrupt: self.clone(),
             deadline: Instant::now() + timeout,
@@ -295,7 +299,8 @@ mod tests {
     fn a_deadline_cuts_its_last_interval_short() {
         let start = Instant::now();
         let timeout = Duration::from_millis(20);
-        let timer = Interrupt::default().retry_timer(timeout, Duration::from_hours(1));
+        let timer =
+            Interrupt::default().new_interruptible_retry_timer(timeout, Duration::from_hours(1));
         while timer.sleep_before_retry().unwrap() {}
         assert!(start.elapsed() >= timeout);
     }
@@ -313,7 +318,10 @@ mod tests {
 
             interrupt.wait_readable(&idle_socket, Duration::from_secs(60)).unwrap_err();
             let minute = Duration::from_mins(1);
-            interrupt.retry_timer(minute, minute).sleep_before_retry().unwrap_err();
+            interrupt
+                .new_interruptible_retry_timer(minute, minute)
+                .sleep_before_retry()
+                .unwrap_err();
             Interrupt::default().fail_if_interrupted().unwrap();
 
             interrupt.clear_received_signal();

@@ -51,7 +51,7 @@ pub fn is_active() -> bool {
 
 /// Returns the snapshot's `table` of `source`, which tells namespaces or stores apart. Calls `read`
 /// the first time, and every time without a snapshot.
-pub fn read_once<T: 'static, E>(
+pub fn read_or_reuse_snapshot_table<T: 'static, E>(
     table: &'static str,
     source: u64,
     read: impl FnOnce() -> Result<T, E>,
@@ -75,12 +75,12 @@ pub fn read_once<T: 'static, E>(
 mod tests {
     use std::time::Duration;
 
-    use super::{begin, read_once};
+    use super::{begin, read_or_reuse_snapshot_table};
     use crate::lock;
     use crate::signal::Interrupt;
 
     fn read(source: u64, present: u8) -> u8 {
-        *read_once("table", source, || Ok::<_, ()>(present)).unwrap()
+        *read_or_reuse_snapshot_table("table", source, || Ok::<_, ()>(present)).unwrap()
     }
 
     #[test]

@@ -130,11 +130,12 @@ impl AcceptedConnection {
         let activity = TcpActivity::parse(header, find_attribute(rest, INET_DIAG_INFO)?)?;
         let inode = parse_u32(&header[INODE_FIELD])?;
 
-        let awaits_answer = match activity.estimate_request_state(|| is_in_pingpong_mode(inode)) {
-            RequestState::Open => Some(true),
-            RequestState::NoneOpen => Some(false),
-            RequestState::Ambiguous => None,
-        };
+        let awaits_answer =
+            match activity.guess_if_client_awaits_response(|| is_in_pingpong_mode(inode)) {
+                RequestState::Open => Some(true),
+                RequestState::NoneOpen => Some(false),
+                RequestState::Ambiguous => None,
+            };
         let idle_ms = activity.sent_ms_ago.min(activity.received_ms_ago);
         Some(Self {
             server: parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?,
@@ -185,7 +186,10 @@ impl TcpActivity {
 
     /// Estimates whether the client is waiting for an answer. A request counts as open if the
     /// client has sent the last data. See `docs/design/discovery.md`.
-    fn estimate_request_state(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
+    fn guess_if_client_awaits_response(
+        &self,
+        is_in_pingpong_mode: impl Fn() -> bool,
+    ) -> RequestState {
         // The server has sent data that the client has not acknowledged, so the answer is still on
         // its way.
         if self.unacknowledged_bytes > 0 {
@@ -203,7 +207,7 @@ impl TcpActivity {
         match self.received_ms_ago.cmp(&self.sent_ms_ago) {
             Ordering::Less => RequestState::Open,
             Ordering::Greater => RequestState::NoneOpen,
-            Ordering::Equal => self.estimate_within_one_tick(is_in_pingpong_mode),
+            Ordering::Equal => self.guess_request_state_on_timestamp_tie(is_in_pingpong_mode),
         }
     }
 
@@ -211,7 +215,10 @@ impl TcpActivity {
     ///
     /// The timestamps have the resolution of a kernel tick, so only the acknowledgements reveal the
     /// order.
-    fn estimate_within_one_tick(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
+    fn guess_request_state_on_timestamp_tie(
+        &self,
+        is_in_pingpong_mode: impl Fn() -> bool,
+    ) -> RequestState {
         // The client delayed its acknowledgement, so it had nothing more to send.
         let ack_delay_ms = self.sent_ms_ago.saturating_sub(self.acknowledged_ms_ago);
         if DELAYED_ACK_MS.contains(&ack_delay_ms) {

@@ -30,7 +30,7 @@ const INODE_FIELD: std::ops::Range<usize> = 68..72;
 
 /// Returns the owner of the socket at the other end of `stream`. Returns `None` if that socket is
 /// closed, or is not in the calling thread's network namespace.
-pub fn find_peer_owner(stream: &TcpStream) -> KernelResult<Option<Uid>> {
+pub fn find_uid_of_local_tcp_peer(stream: &TcpStream) -> KernelResult<Option<Uid>> {
     let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
         return Ok(None);
     };
@@ -43,7 +43,7 @@ pub fn find_peer_owner(stream: &TcpStream) -> KernelResult<Option<Uid>> {
     body[REQUEST_SOCKET_ID_OFFSET..].copy_from_slice(&encode_socket_id(peer, local));
     let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, 0, &body);
     let reply = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?
-        .send_request(request, |message| parse_owner(message, local.port()));
+        .send_request(request, |message| parse_socket_uid_from_inet_diag(message, local.port()));
     let owner = match reply {
         Err(error) if error.is_not_found() => None,
         reply => reply?.pop(),
@@ -55,15 +55,15 @@ pub fn find_peer_owner(stream: &TcpStream) -> KernelResult<Option<Uid>> {
 
 /// Fails if the kernel names no owners. Without `tcp_diag` it answers `ENOENT`, as it does for a
 /// closed socket, so only a connection that is known to be open can tell.
-pub fn require_owner_lookup() -> Result<()> {
+pub fn require_kernel_reports_socket_uids() -> Result<()> {
     // Without a working loopback, there is nothing to test.
-    let Ok((_client, accepted)) = connect_to_self() else {
+    let Ok((_client, accepted)) = open_loopback_tcp_pair() else {
         return Ok(());
     };
-    require_known_owner(&accepted)
+    require_peer_uid_is_reported(&accepted)
 }
 
-fn connect_to_self() -> io::Result<(TcpStream, TcpStream)> {
+fn open_loopback_tcp_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let client = TcpStream::connect_timeout(&listener.local_addr()?, PROBE_TIMEOUT)?;
     listener.set_nonblocking(true)?;
@@ -75,14 +75,14 @@ fn connect_to_self() -> io::Result<(TcpStream, TcpStream)> {
     }
 }
 
-fn require_known_owner(stream: &TcpStream) -> Result<()> {
+fn require_peer_uid_is_reported(stream: &TcpStream) -> Result<()> {
     let error = Error::failed(
         "cannot admit only root: the kernel does not name a connection's user",
     )
     .with_hint(
         "load its modules with `modprobe -a inet_diag tcp_diag`, or require client certificates",
     );
-    match find_peer_owner(stream) {
+    match find_uid_of_local_tcp_peer(stream) {
         Ok(Some(_)) => Ok(()),
         Ok(None) => Err(error),
         Err(cause) => Err(error.with_cause(cause)),
@@ -106,7 +106,7 @@ fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     .concat()
 }
 
-fn parse_owner(message: &[u8], remote_port: u16) -> Option<Uid> {
+fn parse_socket_uid_from_inet_diag(message: &[u8], remote_port: u16) -> Option<Uid> {
     let header = message.first_chunk::<INET_DIAG_MSG_BYTES>()?;
     // Without such a connection, the kernel describes the listener on that port.
     let is_connection = header[REMOTE_PORT_FIELD] == remote_port.to_be_bytes();
@@ -120,16 +120,19 @@ fn parse_owner(message: &[u8], remote_port: u16) -> Option<Uid> {
 mod tests {
     use std::net::{Shutdown, TcpListener};
 
-    use super::{TcpStream, Uid, connect_to_self, find_peer_owner, require_known_owner};
+    use super::{
+        TcpStream, Uid, find_uid_of_local_tcp_peer, open_loopback_tcp_pair,
+        require_peer_uid_is_reported,
+    };
 
     #[test]
     fn a_lookup_that_finds_nobody_names_the_modules() {
-        let (client, accepted) = connect_to_self().unwrap();
-        require_known_owner(&accepted).unwrap();
+        let (client, accepted) = open_loopback_tcp_pair().unwrap();
+        require_peer_uid_is_reported(&accepted).unwrap();
 
         // A closed socket gets the answer that every socket gets without the modules.
         drop(client);
-        let error = (0..10_000).find_map(|_| require_known_owner(&accepted).err());
+        let error = (0..10_000).find_map(|_| require_peer_uid_is_reported(&accepted).err());
         assert!(format!("{error:?}").contains("inet_diag tcp_diag"));
     }
 
@@ -138,13 +141,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
-        assert_eq!(find_peer_owner(&accepted).unwrap(), Some(Uid::effective()));
+        assert_eq!(find_uid_of_local_tcp_peer(&accepted).unwrap(), Some(Uid::effective()));
 
         client.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(find_peer_owner(&accepted).unwrap(), Some(Uid::effective()));
+        assert_eq!(find_uid_of_local_tcp_peer(&accepted).unwrap(), Some(Uid::effective()));
 
         drop(client);
         // Another test's fork may hold the socket for a moment.
-        assert!((0..10_000).any(|_| find_peer_owner(&accepted).unwrap().is_none()));
+        assert!((0..10_000).any(|_| find_uid_of_local_tcp_peer(&accepted).unwrap().is_none()));
     }
 }

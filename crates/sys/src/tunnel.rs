@@ -198,7 +198,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
 
 /// Works like [`list`], but does not copy a snapshot's tunnels.
 pub fn list_shared(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<KernelTunnel>>> {
-    netlink.dump_once("tunnel links", dump)
+    netlink.dump_or_reuse_thread_snapshot("tunnel links", dump)
 }
 
 fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {

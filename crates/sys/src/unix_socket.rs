@@ -24,8 +24,10 @@ pub fn connect_with_deadline(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<io::Result<UnixStream>> {
-    let timer = interrupt
-        .retry_timer(deadline.saturating_duration_since(Instant::now()), CONNECT_RETRY_INTERVAL);
+    let timer = interrupt.new_interruptible_retry_timer(
+        deadline.saturating_duration_since(Instant::now()),
+        CONNECT_RETRY_INTERVAL,
+    );
 
     // A blocking connect(2) could not be interrupted: the signal handlers use SA_RESTART.
     // SO_SNDTIMEO would prevent the restart (signal(7)), but would miss a signal that arrives just

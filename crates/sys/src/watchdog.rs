@@ -108,12 +108,12 @@ fn ping_systemd(is_starting: bool) {
 /// Kills process `pid` when its `thread` hangs. `wait_for_next_check` sleeps between checks, and
 /// returns `false` to stop watching.
 fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: impl Fn() -> bool) {
-    // Name this thread, so that `is_busy_worker` can tell it from the process's other threads.
+    // Name this thread, so that `stat_shows_busy_non_watchdog_thread` can tell it from the process's other threads.
     let _ = nix::sys::prctl::set_name(c"watchdog");
 
     let mut detector = HangDetector::open(pid, thread);
     while wait_for_next_check() {
-        if detector.check_for_hang() {
+        if detector.update_hang_score_and_check_limit() {
             // Log to syslog, because the hung thread may hold the lock of the process's own log.
             crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
             let _ = kill(pid, Signal::SIGKILL);
@@ -150,7 +150,7 @@ impl HangDetector {
     }
 
     /// Updates the hang score, and returns whether it has reached the limit.
-    fn check_for_hang(&mut self) -> bool {
+    fn update_hang_score_and_check_limit(&mut self) -> bool {
         let status = reread(self.status_file.as_mut()).unwrap_or_default();
         let cpu_centisecs = parse_cpu_ticks(&reread(self.stat_file.as_mut()).unwrap_or_default());
         let switches_line = status.lines().find(|line| line.starts_with("voluntary_ctxt"));
@@ -166,7 +166,7 @@ impl HangDetector {
             return false;
         }
 
-        self.penalty_centisecs += self.missed_check_penalty();
+        self.penalty_centisecs += self.hang_score_for_missed_heartbeat();
         let score = (self.penalty_centisecs + cpu_centisecs)
             .saturating_sub(self.cpu_centisecs_at_heartbeat);
         score >= HANG_LIMIT_CENTISECS
@@ -174,7 +174,7 @@ impl HangDetector {
 
     /// Returns what one more check without a heartbeat adds to the hang score: little if the
     /// process seems busy, and otherwise the whole interval.
-    fn missed_check_penalty(&self) -> u64 {
+    fn hang_score_for_missed_heartbeat(&self) -> u64 {
         // Two checks without a heartbeat are normal, so look for busy threads only from the third.
         let has_missed_two_checks = self.penalty_centisecs >= 2 * IDLE_CHECK_PENALTY_CENTISECS;
         if has_missed_two_checks && has_busy_thread(self.pid) {
@@ -209,12 +209,12 @@ fn has_busy_thread(pid: Pid) -> bool {
     threads
         .flatten()
         .filter_map(|thread| read(thread.path().join("stat")).ok())
-        .any(|stat| is_busy_worker(&stat))
+        .any(|stat| stat_shows_busy_non_watchdog_thread(&stat))
 }
 
 /// Returns whether a thread's stat file, which starts with `TID (NAME) STATE`, shows a busy thread
 /// other than the watchdog.
-fn is_busy_worker(stat: &str) -> bool {
+fn stat_shows_busy_non_watchdog_thread(stat: &str) -> bool {
     let is_watchdog = stat.contains("(watchdog)");
     let is_busy = stat.contains(") R ") || stat.contains(") D ");
     is_busy && !is_watchdog

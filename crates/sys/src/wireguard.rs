@@ -85,7 +85,7 @@ pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
             Attribute::ListenPort(port) => device.port = port,
             Attribute::Peers(peers) => {
                 for raw_peer in peers {
-                    merge_peer(&mut device.peers, parse_peer(raw_peer));
+                    merge_peer_split_across_messages(&mut device.peers, parse_peer(raw_peer));
                 }
             }
             _ => {}
@@ -140,7 +140,10 @@ fn parse_attributes(reply: &[u8]) -> Option<Vec<Attribute>> {
 }
 
 /// Adds a peer, which may be split across messages. Its later parts contain only allowed IPs.
-fn merge_peer(peers: &mut BTreeMap<HexBytes32, KernelWireguardPeer>, part: KernelWireguardPeer) {
+fn merge_peer_split_across_messages(
+    peers: &mut BTreeMap<HexBytes32, KernelWireguardPeer>,
+    part: KernelWireguardPeer,
+) {
     if let Some(peer) = peers.get_mut(&part.key) {
         peer.allowed.extend(part.allowed);
     } else {

@@ -38,7 +38,7 @@ struct AddressRelease {
 
 impl AddressRelease {
     /// Returns whether `record` is the previous owner coming back, as a restarted container does.
-    fn was_by(&self, record: &AttachmentRecord) -> bool {
+    fn was_ip_released_by_same_container(&self, record: &AttachmentRecord) -> bool {
         self.owners.is_previous_owner(record)
     }
 }
@@ -53,22 +53,22 @@ struct Block<'r> {
 /// Blocks traffic between each reused address in `records` and the hosts that may still associate
 /// the address with its previous owner. Runs before the attachments' links are created. Returns
 /// whether anything was blocked.
-pub(crate) fn block_for_lagging_hosts(
+pub(crate) fn block_reused_ips_from_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(false);
     }
 
     let mut new_blocks = Vec::new();
     for record in records {
-        new_blocks.extend(prepare_new_addresses(ctx, record)?);
+        new_blocks.extend(sync_services_and_plan_ip_reuse_blocks(ctx, record)?);
     }
     if new_blocks.is_empty() {
         return Ok(false);
     }
-    add_blocks(ctx, new_blocks)?;
+    install_reused_ip_traffic_blocks(ctx, new_blocks)?;
 
     // Check the blocked hosts again now: one may have caught up since its progress was read, and
     // the agent would not check that host again.
@@ -78,7 +78,7 @@ pub(crate) fn block_for_lagging_hosts(
 
 /// Returns the traffic blocks for the addresses that `record` takes over from other containers.
 /// Also updates this host's services if they may still point to a previous owner.
-fn prepare_new_addresses<'r>(
+fn sync_services_and_plan_ip_reuse_blocks<'r>(
     ctx: &Context,
     record: &'r AttachmentRecord,
 ) -> Result<Vec<Block<'r>>> {
@@ -93,12 +93,12 @@ fn prepare_new_addresses<'r>(
         if kept_addresses.contains(&(tenant, ip)) {
             continue;
         }
-        let Some(release) = find_release(ctx, record, tenant, ip)? else {
+        let Some(release) = find_last_release_of_ip(ctx, record, tenant, ip)? else {
             continue;
         };
         // If the previous owner is back, as after `docker restart`, what other hosts believe about
         // the address is still right.
-        if release.was_by(record) {
+        if release.was_ip_released_by_same_container(record) {
             continue;
         }
 
@@ -134,7 +134,7 @@ fn update_services_if_this_host_lags(
 
 /// Cuts each lagging host off from a reused address, in the blocklist file and in the routers. An
 /// entry that is already listed keeps its cause.
-fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
+fn install_reused_ip_traffic_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     let cause = if ctx.records.is_offline() {
         AddressReuseCause::Outage
     } else {
@@ -157,7 +157,7 @@ fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
 /// - The store is unreachable: `Revision::MAX`, so every host counts as lagging.
 /// - The store has a record of the release: that record's revision.
 /// - The store has no such record, but has just been restored: `FIRST_REVISION`.
-fn find_release(
+fn find_last_release_of_ip(
     ctx: &Context,
     record: &AttachmentRecord,
     tenant: &TenantName,
@@ -176,7 +176,9 @@ fn find_release(
     }
 
     let is_store_restored = ctx.records.is_awaiting_hosts_after_restore()?;
-    if let Some((owners, revision)) = ctx.registry()?.freed_address_record(tenant, ip)? {
+    if let Some((owners, revision)) =
+        ctx.registry()?.read_previous_owners_of_freed_ip(tenant, ip)?
+    {
         return Ok(Some(AddressRelease { owners, revision }));
     }
 
@@ -311,10 +313,10 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
             continue;
         }
 
-        let Some(release) = find_release(ctx, record, tenant, ip)? else {
+        let Some(release) = find_last_release_of_ip(ctx, record, tenant, ip)? else {
             continue;
         };
-        if release.was_by(record) {
+        if release.was_ip_released_by_same_container(record) {
             regained_addresses.push((tenant, ip));
         } else {
             // The container's names show that it is a new owner, so its blocks stay. The warning
@@ -359,7 +361,7 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
                 // Without a record of the release, as in a restored store, a host stays blocked
                 // until it has reported any progress at all.
                 let revision = registry
-                    .freed_address_record(tenant, *ip)?
+                    .read_previous_owners_of_freed_ip(tenant, *ip)?
                     .map_or(FIRST_REVISION, |(_, revision)| revision);
                 let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
                 // A host that has left the fabric is not in `lagging_hosts`, so it is unblocked
@@ -404,7 +406,7 @@ fn edit_blocklist_file_and_sync_routers(
     let mut changes = Vec::new();
     // Include the tenants of the old list too, because their last block may just have been lifted.
     for tenant in BTreeSet::from_iter(before.keys().chain(blocklist.keys())) {
-        changes.extend(router::compare::plan_table_if_router_exists(
+        changes.extend(router::compare::plan_main_nft_table_if_router_exists(
             ctx,
             &managed_networks,
             tenant,

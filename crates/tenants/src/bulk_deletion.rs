@@ -10,7 +10,7 @@ use netpipe_registry::engine_records::MAX_NETWORKS_PER_DELETION;
 /// Removes those of the `objects` that `is_unused` accepts and that need nothing unusual, and adds
 /// their results to `results`. The caller removes the others one by one, even after an error, and
 /// then updates NAT and what [`netpipe_context::BulkChange`] defers.
-pub fn delete_unused_objects(
+pub fn delete_unused_networks_and_links(
     ctx: &Context,
     objects: &[Object],
     is_unused: impl Fn(&Object, &ObjectUsage) -> bool,
@@ -53,7 +53,7 @@ pub fn delete_unused_objects(
         }
     }
     if !bridges.is_empty() {
-        for name in bridge::delete_empty_together(ctx, &bridges)? {
+        for name in bridge::delete_unused_bridges_in_batch(ctx, &bridges)? {
             results.push((Object::Bridge(name.clone()), Ok(())));
         }
     }

@@ -9,12 +9,12 @@ use crate::flow_cleanup_journal::FlowJournalEntry;
 use netpipe_base::{NsenterPrefix, Result};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_exec::mtu_pin::with_pin_steps;
+use netpipe_exec::mtu_pin::with_mtu_pin_steps_for_dry_run;
 use netpipe_host::nat_undo::NatUndoState;
-use netpipe_host::ownership::{self, AwaitedLink};
-use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_host::ownership::{self, UnavailableForeignLink};
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
 use netpipe_lookup::router::RouterNetnsHandle;
-use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::router::stale::StaleRouterFirewallState;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_spec::{IfName, NetworkName};
@@ -55,7 +55,10 @@ impl ConvergePlan {
     }
 
     /// Returns a foreign bridge that the plan waits for, if it has nothing else to do.
-    pub fn find_sole_wait(&self, ctx: &Context) -> Result<Option<AwaitedLink>> {
+    pub fn find_awaited_bridge_if_only_work(
+        &self,
+        ctx: &Context,
+    ) -> Result<Option<UnavailableForeignLink>> {
         let mut first_wait = None;
         for change in &self.changes {
             let (Some(network), Err(_)) = (&change.network, &change.steps) else {
@@ -66,8 +69,8 @@ impl ConvergePlan {
             else {
                 return Ok(None);
             };
-            let awaited = match ownership::find_wait_for_bridge(ctx, &bridge)? {
-                None if nat => find_wait_for_ovs_link(ctx, &bridge)?,
+            let awaited = match ownership::find_missing_or_down_foreign_bridge(ctx, &bridge)? {
+                None if nat => find_down_ovs_link_to_wait_for(ctx, &bridge)?,
                 awaited => awaited,
             };
             let Some(awaited) = awaited else {
@@ -88,7 +91,7 @@ impl ConvergePlan {
         self.changes
             .into_iter()
             .flat_map(|change| change.steps)
-            .flat_map(|steps| with_pin_steps(&steps))
+            .flat_map(|steps| with_mtu_pin_steps_for_dry_run(&steps))
             .map(|step| step.to_shell_command(NsenterPrefix::NONE))
             .collect()
     }
@@ -143,14 +146,20 @@ impl PlannedChange {
         netns: &RouterStepNetns,
         step: RouterStep,
     ) -> Self {
-        Self::new(description, vec![netns.wrap_step(step)])
+        Self::new(description, vec![netns.wrap_as_step_in_netns(step)])
     }
 
-    pub(crate) fn for_missing_object(netns: &RouterStepNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn change_adding_missing_netns_object(
+        netns: &RouterStepNetns,
+        item: &NetnsConfigObject,
+    ) -> Self {
         Self::from_step(item.format_missing_message(), netns, RouterStep::Add(item.clone()))
     }
 
-    pub(crate) fn for_extra_object(netns: &RouterStepNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn change_deleting_extra_netns_object(
+        netns: &RouterStepNetns,
+        item: &NetnsConfigObject,
+    ) -> Self {
         let description = format!("no record requires {item}");
         Self::from_step(description, netns, RouterStep::Del(item.clone()))
     }
@@ -170,20 +179,20 @@ impl PlannedChange {
     }
 
     pub(crate) fn writes_nft_table(&self) -> bool {
-        self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
+        self.any_router_step_matches(|step| matches!(step, RouterStep::WriteTable { .. }))
     }
 
     pub(crate) fn creates_access_table(&self) -> bool {
         // Only the patches of the access list table carry `AddressOwners`.
-        self.has_step(|step| match step {
-            RouterStep::PatchTable(patch, StaleRouterEntries::AddressOwners(_)) => {
+        self.any_router_step_matches(|step| match step {
+            RouterStep::PatchTable(patch, StaleRouterFirewallState::AddressOwners(_)) => {
                 patch.recreates_table
             }
             _ => false,
         })
     }
 
-    fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
+    fn any_router_step_matches(&self, predicate: fn(&RouterStep) -> bool) -> bool {
         self.steps
             .iter()
             .flatten()
@@ -213,7 +222,7 @@ fn apply_with_flow_cleanup_journal(
     }
 
     let steps = changes.iter().flat_map(|change| &change.steps).flatten();
-    let journal_entry = FlowJournalEntry::write_for_steps(ctx, steps);
+    let journal_entry = FlowJournalEntry::journal_flows_made_stale_by_steps(ctx, steps);
 
     let outcome = run_steps_of_changes(ctx, changes, fatal_networks);
     // If a change has failed, the steps before it may already have made connections stale, so
@@ -238,7 +247,7 @@ fn run_steps_of_changes(
     let mut first_planning_error = None;
     for change in changes {
         match change.steps {
-            Ok(steps) => run_steps_unless_port_vanished(&mut executor, &steps)?,
+            Ok(steps) => run_steps_ignoring_vanished_port(&mut executor, &steps)?,
             Err(error) if is_fatal(change.network.as_ref(), fatal_networks) => {
                 first_planning_error.get_or_insert(error);
             }
@@ -256,9 +265,9 @@ fn is_fatal(network: Option<&NetworkName>, fatal_networks: FatalErrorScope<'_>) 
     fatal_networks.is_none_or(|names| names.contains(network))
 }
 
-fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
+fn run_steps_ignoring_vanished_port(executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
     if let Err(error) = executor.run_steps(steps)
-        && !is_for_vanished_container_port(steps)
+        && !steps_target_vanished_container_veth(steps)
     {
         return Err(error);
     }
@@ -268,7 +277,7 @@ fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -
 /// Returns whether the steps configure a container's port on a router, and that port no longer
 /// exists. The kernel deletes the port together with the container's namespace, and no lock
 /// prevents that.
-fn is_for_vanished_container_port(steps: &[Step]) -> bool {
+fn steps_target_vanished_container_veth(steps: &[Step]) -> bool {
     // Only a single step that adds or deletes one object in a router counts as a change to a
     // container's port.
     let [Step::Router(RouterStepNetns::Router(router), step)] = steps else {
@@ -308,8 +317,11 @@ pub(crate) fn find_sysctls_already_set(
 }
 
 /// Returns the wait of a NAT gateway that cannot be planned, if the link of its Open vSwitch bridge is down.
-fn find_wait_for_ovs_link(ctx: &Context, bridge: &IfName) -> Result<Option<AwaitedLink>> {
+fn find_down_ovs_link_to_wait_for(
+    ctx: &Context,
+    bridge: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
     let link = links::find(&mut ctx.open_host_netlink()?, bridge)?;
-    let is_down = link.is_some_and(|link| may_be_internal_port(&link) && !link.up);
-    Ok(is_down.then(|| AwaitedLink::Down(bridge.clone())))
+    let is_down = link.is_some_and(|link| is_openvswitch_or_tun_link(&link) && !link.up);
+    Ok(is_down.then(|| UnavailableForeignLink::Down(bridge.clone())))
 }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::nft::{NAT_TABLE, match_ifname, regular_chain, rule};
+use crate::nft::{NAT_TABLE, build_unhooked_chain, match_ifname, rule};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -47,19 +47,19 @@ pub struct ConnectionRateLimitInputs {
 impl ConnectionRateLimitInputs {
     /// Returns how many connections a tenant may always open within two minutes, or in one burst,
     /// given the conntrack table's `size`.
-    pub fn default_tenant_burst(size: u32) -> u32 {
+    pub fn default_connection_burst_per_tenant(size: u32) -> u32 {
         size / BURSTS_PER_TABLE
     }
 
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
-        let default_burst = Self::default_tenant_burst(self.size);
+        let default_burst = Self::default_connection_burst_per_tenant(self.size);
         let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
         let rate_rules = self.build_rate_rules(&default_rate_set, default_burst);
         let (shared_rules, shared_sets) = build_shared_quota_rules_and_sets(default_burst);
 
         let chains = [
-            regular_chain(RATE_LIMIT_CHAIN, rate_rules),
-            regular_chain(SHARED_QUOTA_CHAIN, shared_rules),
+            build_unhooked_chain(RATE_LIMIT_CHAIN, rate_rules),
+            build_unhooked_chain(SHARED_QUOTA_CHAIN, shared_rules),
         ];
         let mut sets = vec![default_rate_set, drops_by_tenant_uplink_set()];
         sets.extend(shared_sets);
@@ -69,7 +69,7 @@ impl ConnectionRateLimitInputs {
     fn build_rate_rules(&self, default_rate_set: &NftSet, default_burst: u32) -> Vec<NftRule> {
         let goto_shared_quota = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
         let mut rules = vec![
-            rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), return_verdict()),
+            rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), build_nft_return_verdict()),
         ];
 
         // A tenant with a larger limit gets two rules of its own. The second keeps its connections
@@ -81,13 +81,15 @@ impl ConnectionRateLimitInputs {
             rules.push(
                 rule!("above the tenant's rate" => from_uplink(), over_rate, goto_shared_quota()),
             );
-            rules.push(rule!("within the tenant's rate" => from_uplink(), return_verdict()));
+            rules.push(
+                rule!("within the tenant's rate" => from_uplink(), build_nft_return_verdict()),
+            );
         }
 
         // All other tenants share one rule, which measures the rate of each uplink separately.
         let over_default_rate = NftExpr::OverKeyRateLimit {
             set: default_rate_set.name.clone(),
-            key: uplink_key(),
+            key: input_ifname_set_key(),
             seconds: CONNTRACK_TIME_WAIT_SECS,
             per_minute: default_burst.div_ceil(TIME_WAIT_MINUTES),
             burst: default_burst,
@@ -112,14 +114,14 @@ fn build_shared_quota_rules_and_sets(default_burst: u32) -> (Vec<NftRule>, Vec<N
         let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
         // Adding to a full set fails, so the rule matches only while the quota has room.
         let add_to_set = NftExpr::Track(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS);
-        rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, add_to_set, return_verdict()));
+        rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, add_to_set, build_nft_return_verdict()));
         sets.push(set);
     }
 
     // No room is left: count the drop, which `netpipe doctor` reports, and drop the packet.
     let count_drop = NftExpr::TrackAndCount(
         drops_by_tenant_uplink_set().name,
-        uplink_key(),
+        input_ifname_set_key(),
         DROP_HISTORY_TIMEOUT.as_secs() as u32,
     );
     rules.push(rule!("for doctor" => count_drop));
@@ -127,11 +129,11 @@ fn build_shared_quota_rules_and_sets(default_burst: u32) -> (Vec<NftRule>, Vec<N
     (rules, sets)
 }
 
-fn return_verdict() -> NftExpr {
+fn build_nft_return_verdict() -> NftExpr {
     NftExpr::Verdict(NftVerdict::Return)
 }
 
-fn uplink_key() -> Vec<SetKeyField> {
+fn input_ifname_set_key() -> Vec<SetKeyField> {
     vec![SetKeyField::Link(Source)]
 }
 
@@ -157,7 +159,7 @@ pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
 
 /// Records in the host's NAT table that a tenant's router has dropped connections, because the
 /// router's own counter is deleted with the router.
-pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
+pub(crate) fn record_tenant_drops_in_nat_table(uplink: &IfName) -> KernelResult<()> {
     let key = [NftValue::Link(uplink.to_string())];
     let no_value = [];
     let to_add = [SetElement::new(drops_by_tenant_uplink_set().name, &key, &no_value)];

@@ -15,11 +15,11 @@ use crate::address_reuse;
 use crate::change_plan::{ConvergePlan, PlannedChange};
 use crate::gateway_update::{
     ALL_NETWORKS_FATAL, GatewayUpdate, NO_NETWORK_FATAL, apply_tenant_router_changes,
-    converge_gateway, converge_host_nat, converge_tenant_routers_or_warn, has_nat_drift,
-    lock_and_read_networks, plan_full_nat_changes,
+    converge_host_nat, converge_host_nat_and_tenant_router, converge_tenant_routers_or_warn,
+    has_nat_drift, lock_and_read_networks, plan_full_nat_changes,
 };
 use crate::managed_network::NamedNetworkSpec;
-use crate::mesh::model::MeshChange;
+use crate::mesh::model::IncrementalRouterUpdate;
 use crate::port_forward_update::converge_port_forwards;
 use crate::router::compare::RouterSyncPolicy;
 use crate::router_removal::remove_router_if_unused;
@@ -96,7 +96,7 @@ pub enum ConvergeScope<'a> {
     Services,
     /// The agent has seen these changes in the store to the mesh. Updating routes takes no lock,
     /// updating names takes the routes lock, and updating backends takes the services lock.
-    Mesh(&'a TenantName, &'a [MeshChange]),
+    Mesh(&'a TenantName, &'a [IncrementalRouterUpdate]),
 }
 
 /// How much of a router's access lists and services a comparison reads.
@@ -115,10 +115,10 @@ pub fn plan_component_convergence(
     ctx: &Context,
     component: &ConvergeComponentId,
 ) -> Result<ConvergePlan> {
-    plan_convergence_to_depth(ctx, component, ComparisonDepth::Full)
+    plan_full_or_skeleton_convergence(ctx, component, ComparisonDepth::Full)
 }
 
-pub fn plan_convergence_to_depth(
+pub fn plan_full_or_skeleton_convergence(
     ctx: &Context,
     component: &ConvergeComponentId,
     depth: ComparisonDepth,
@@ -175,12 +175,15 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
             converge_host_nat(ctx, ALL_NETWORKS_FATAL)
         }
         ConvergeScope::Component(ConvergeComponentId::Member) => {
-            host_member::compare::converge_host_member(ctx)
+            host_member::compare::converge_host_filter_and_tenant_routes(ctx)
         }
         ConvergeScope::Component(ConvergeComponentId::Router(name)) => {
-            converge_gateway(ctx, GatewayUpdate::for_router(name))
+            converge_host_nat_and_tenant_router(
+                ctx,
+                GatewayUpdate::new_update_of_nat_and_router(name),
+            )
         }
-        ConvergeScope::Leftovers => remove_leftovers(ctx),
+        ConvergeScope::Leftovers => reconverge_routers_and_host_routing(ctx),
         ConvergeScope::UnusedRouter { tenant, force } => {
             remove_router_if_unused(ctx, tenant, force)
         }
@@ -192,7 +195,7 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
         ConvergeScope::HostGateway => converge_docker_host_gateway_dnat(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
         ConvergeScope::NewAttachments(records) => converge_new_attachments(ctx, records),
-        ConvergeScope::Linked(records) => converge_linked_attachments(ctx, records),
+        ConvergeScope::Linked(records) => converge_after_attachment_links_exist(ctx, records),
         ConvergeScope::Attachments(records) => converge_changed_attachments(ctx, records),
         ConvergeScope::Renamed(before, after) => converge_after_rename(ctx, before, after),
         ConvergeScope::Backends(records) => {
@@ -200,11 +203,13 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
         }
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
         ConvergeScope::Services => services::converge_all_routers(ctx),
-        ConvergeScope::Mesh(tenant, mesh_changes) => apply_mesh_changes(ctx, tenant, mesh_changes),
+        ConvergeScope::Mesh(tenant, mesh_changes) => {
+            apply_remote_host_changes_to_router(ctx, tenant, mesh_changes)
+        }
     }
 }
 
-fn remove_leftovers(ctx: &Context) -> Result<bool> {
+fn reconverge_routers_and_host_routing(ctx: &Context) -> Result<bool> {
     let routers_changed =
         converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
     let routing_changed = converge(ctx, ConvergeScope::HostRouting)?;
@@ -228,7 +233,7 @@ fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
     if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
         return Ok(false);
     }
-    converge_gateway(ctx, GatewayUpdate::NAT_ONLY)
+    converge_host_nat_and_tenant_router(ctx, GatewayUpdate::NAT_ONLY)
 }
 
 fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
@@ -236,9 +241,9 @@ fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
     // covers the hub too.
     if nat_undo::state_file_exists(ctx) {
         let nat_changed = converge_host_nat(ctx, NO_NETWORK_FATAL)?;
-        let sets_changed = access::converge_host_address_sets(ctx)?;
+        let sets_changed = access::converge_acls_after_host_ip_change(ctx)?;
         Ok(nat_changed || sets_changed)
-    } else if ctx.fabric_overlay().is_some() {
+    } else if ctx.local_fabric_overlay_config().is_some() {
         converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))
     } else {
         Ok(false)
@@ -250,8 +255,8 @@ fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Res
     // An array is used instead of `||`, so that no step is skipped.
     let changed = [
         create_missing_routers(ctx, records)?,
-        converge_host_member_if_affected(ctx, records)?,
-        address_reuse::block_for_lagging_hosts(ctx, records)?,
+        converge_host_attachment_if_affected(ctx, records)?,
+        address_reuse::block_reused_ips_from_lagging_hosts(ctx, records)?,
         access::converge_attachment_access_lists(ctx, records, are_new)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
@@ -259,8 +264,11 @@ fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Res
     Ok(changed.contains(&true))
 }
 
-fn converge_linked_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let host_changed = converge_host_member_if_affected(ctx, records)?;
+fn converge_after_attachment_links_exist(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<bool> {
+    let host_changed = converge_host_attachment_if_affected(ctx, records)?;
     let services_changed = services::sync_services_of_local_attachments(ctx, records)?;
     Ok(host_changed || services_changed)
 }
@@ -271,12 +279,16 @@ fn converge_changed_attachments(ctx: &Context, records: &[&AttachmentRecord]) ->
         access::converge_attachment_access_lists(ctx, records, are_new)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
-        converge_host_member_if_affected(ctx, records)?,
+        converge_host_attachment_if_affected(ctx, records)?,
     ];
     Ok(changed.contains(&true))
 }
 
-fn apply_mesh_changes(ctx: &Context, tenant: &TenantName, changes: &[MeshChange]) -> Result<bool> {
+fn apply_remote_host_changes_to_router(
+    ctx: &Context,
+    tenant: &TenantName,
+    changes: &[IncrementalRouterUpdate],
+) -> Result<bool> {
     let routes_changed = update_remote_container_routes(ctx, tenant, changes)?;
     let names_changed = access::apply_remote_container_name_changes(ctx, tenant, changes)?;
     let frontends_changed = services::apply_mesh_changes_to_frontends(ctx, tenant, changes)?;
@@ -297,12 +309,12 @@ pub fn sync_nat_with_host_routing(ctx: &Context) {
 fn update_remote_container_routes(
     ctx: &Context,
     tenant: &TenantName,
-    changes: &[MeshChange],
+    changes: &[IncrementalRouterUpdate],
 ) -> Result<bool> {
     let router = names::router_netns_name(tenant, ctx.store_id()?);
     let mut outcome = Ok(false);
     for change in changes {
-        if let MeshChange::Route(ip, route) = change {
+        if let IncrementalRouterUpdate::Route(ip, route) = change {
             let result =
                 overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref());
             outcome = outcome.and(result.map(|()| true));
@@ -341,17 +353,20 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
         converge_host_nat(ctx, NO_NETWORK_FATAL)?,
         converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?,
         converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?,
-        host_member::compare::converge_host_member(ctx)?,
+        host_member::compare::converge_host_filter_and_tenant_routes(ctx)?,
     ];
     Ok(changed.contains(&true))
 }
 
-fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+fn converge_host_attachment_if_affected(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<bool> {
     if !records.iter().any(|record| record.is_host_target()) {
         return Ok(false);
     }
 
-    let member_changed = host_member::compare::converge_host_member(ctx)?;
+    let member_changed = host_member::compare::converge_host_filter_and_tenant_routes(ctx)?;
     let dnat_changed = converge_docker_host_gateway_dnat(ctx, records)?;
     Ok(member_changed || dnat_changed)
 }
@@ -372,15 +387,15 @@ fn converge_docker_host_gateway_dnat(
 /// tenants there are.
 fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
     let mut changed = false;
-    for (name, spec) in read_candidate_networks(ctx, request)? {
-        if !is_requested_managed_network(request, &spec) {
+    for (name, spec) in read_networks_request_may_target(ctx, request)? {
+        if !request_targets_managed_network(request, &spec) {
             continue;
         }
         let tenant = spec.tenant.as_ref();
-        if is_gateway_in_place(ctx, tenant)? {
+        if are_router_and_nat_set_up(ctx, tenant)? {
             continue;
         }
-        changed |= converge_gateway(
+        changed |= converge_host_nat_and_tenant_router(
             ctx,
             GatewayUpdate {
                 tenant,
@@ -394,7 +409,7 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
 }
 
 /// Returns the networks that `request` may be for. Omits a network whose record is unreadable.
-fn read_candidate_networks(
+fn read_networks_request_may_target(
     ctx: &Context,
     request: &AttachRequest,
 ) -> Result<Vec<NamedNetworkSpec>> {
@@ -405,12 +420,12 @@ fn read_candidate_networks(
             Ok(None) | Err(_) => Ok(Vec::new()),
         },
         // Without a network name, the request may still be for the bridge of a managed network.
-        None if nat_undo::state_file_exists(ctx) => registry.readable_networks(),
+        None if nat_undo::state_file_exists(ctx) => registry.list_decodable_networks(),
         None => Ok(Vec::new()),
     }
 }
 
-fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> bool {
+fn request_targets_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> bool {
     // A request reaches a network through the network's bridge and VLAN. A routed network has no
     // bridge, so the request has to name it.
     let is_on_link = spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
@@ -418,7 +433,7 @@ fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> 
     spec.is_managed() && (is_on_link || is_named_routed_network)
 }
 
-fn is_gateway_in_place(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
+fn are_router_and_nat_set_up(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     if let Some(tenant) = tenant
         && !router::compare::router_has_links_and_nft_table(ctx, &managed_networks, tenant)?
@@ -451,7 +466,7 @@ fn converge_router_and_nat_for_attachment(
     let gateway_changed = if can_skip_router_repair(ctx, tenant)? {
         false
     } else {
-        converge_gateway(
+        converge_host_nat_and_tenant_router(
             ctx,
             GatewayUpdate {
                 tenant,
@@ -497,7 +512,7 @@ fn converge_changed_networks(
     if let Some((_, old)) = old_networks.first()
         && Some(&old.tenant) != new_tenant
     {
-        changed = converge_gateway(
+        changed = converge_host_nat_and_tenant_router(
             ctx,
             GatewayUpdate {
                 tenant: old.tenant.as_ref(),
@@ -512,7 +527,7 @@ fn converge_changed_networks(
 
     if let Some(tenant) = new_tenant {
         let names = Vec::from_iter(new_networks.iter().map(|(name, _)| name.clone()));
-        changed |= converge_gateway(
+        changed |= converge_host_nat_and_tenant_router(
             ctx,
             GatewayUpdate {
                 tenant: tenant.as_ref(),
@@ -526,14 +541,14 @@ fn converge_changed_networks(
     // If the host is itself connected to a tenant, its routes and filter rules follow the tenant's
     // networks.
     let affects_tenant = before.iter().chain(after).any(|(_, spec)| spec.tenant.is_some());
-    if affects_tenant && !host_member::compare::list_host_attachments(ctx)?.is_empty() {
-        changed |= host_member::compare::converge_host_member(ctx)?;
+    if affects_tenant && !host_member::compare::list_attachments_of_host_itself(ctx)?.is_empty() {
+        changed |= host_member::compare::converge_host_filter_and_tenant_routes(ctx)?;
     }
 
     // The gateway of a NAT network is an address of the host, so the routers' sets of host
     // addresses change with it.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {
-        changed |= access::converge_host_address_sets(ctx)?;
+        changed |= access::converge_acls_after_host_ip_change(ctx)?;
     }
     Ok(changed)
 }
@@ -542,19 +557,21 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {
         if let Some(tenant) = &record.tenant {
-            changed |= recreate_idle_router(ctx, tenant)?;
+            changed |= recreate_router_if_removed_as_idle(ctx, tenant)?;
         }
     }
     Ok(changed)
 }
 
 /// In a fabric, a router may have been removed as idle just before an attachment locked its link.
-fn recreate_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    if ctx.fabric_overlay().is_none() || lookup::open_router_netns(ctx, tenant)?.is_some() {
+fn recreate_router_if_removed_as_idle(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    if ctx.local_fabric_overlay_config().is_none()
+        || lookup::open_router_netns(ctx, tenant)?.is_some()
+    {
         return Ok(false);
     }
 
-    let _locks = [ctx.lock_routes()?, ctx.lock_services()?];
+    let _locks = [ctx.lock_routes()?, ctx.lock_router_service_tables()?];
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let changes = router::compare::plan_router_changes(
         ctx,
@@ -563,19 +580,19 @@ fn recreate_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
         &[],
         RouterSyncPolicy::Create,
     )?;
-    let joined = loop_guard::list_joined_vlans(&managed_networks, tenant, &changes);
+    let joined = loop_guard::list_vlans_about_to_join_fabric(&managed_networks, tenant, &changes);
     let changed = apply_tenant_router_changes(ctx, tenant, changes, NO_NETWORK_FATAL);
-    loop_guard::leave_looping_vlans(ctx, tenant, &joined, NO_NETWORK_FATAL)?;
+    loop_guard::probe_and_disconnect_looping_vlans(ctx, tenant, &joined, NO_NETWORK_FATAL)?;
     changed
 }
 
 fn recreate_router_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
     let mut changed = false;
-    for (_, spec) in read_candidate_networks(ctx, request)? {
+    for (_, spec) in read_networks_request_may_target(ctx, request)? {
         if let Some(tenant) = &spec.tenant
-            && is_requested_managed_network(request, &spec)
+            && request_targets_managed_network(request, &spec)
         {
-            changed |= recreate_idle_router(ctx, tenant)?;
+            changed |= recreate_router_if_removed_as_idle(ctx, tenant)?;
         }
     }
     Ok(changed)
@@ -583,13 +600,13 @@ fn recreate_router_for_request(ctx: &Context, request: &AttachRequest) -> Result
 
 /// Runs `add_vlans`, which puts a port of `bridge` into `vlans`. The routers that join those VLANs to
 /// the fabric are created first, or its probe would miss a loop on a host without containers.
-pub fn with_routers_of_fabric_vlans<T>(
+pub fn create_vlan_routers_then_add_vlans<T>(
     ctx: &Context,
     bridge: &IfName,
     vlans: &VlanSet,
     add_vlans: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    if ctx.fabric_overlay().is_none() || !ctx.has_host_link(bridge)? {
+    if ctx.local_fabric_overlay_config().is_none() || !ctx.has_host_link(bridge)? {
         return add_vlans();
     }
     let managed_networks = lookup::read_managed_networks(ctx)?;
@@ -609,9 +626,11 @@ pub fn with_routers_of_fabric_vlans<T>(
         if !matches!(lookup::open_router_netns(ctx, tenant), Ok(None)) {
             continue;
         }
-        let update =
-            GatewayUpdate { policy: RouterSyncPolicy::Create, ..GatewayUpdate::for_router(tenant) };
-        match converge_gateway(ctx, update) {
+        let update = GatewayUpdate {
+            policy: RouterSyncPolicy::Create,
+            ..GatewayUpdate::new_update_of_nat_and_router(tenant)
+        };
+        match converge_host_nat_and_tenant_router(ctx, update) {
             Ok(_) => created.push(tenant),
             // The port's VLANs may be what the router lacks. The sync afterwards tries again.
             Err(_) => remove(tenant),
@@ -622,7 +641,7 @@ pub fn with_routers_of_fabric_vlans<T>(
 
 /// Gives a fabric's host the routers that the machines behind the ports of `bridge` need, and removes
 /// those that nothing needs any more. A failure is only a warning, because the agent tries again.
-pub fn sync_routers_with_bridge_ports(ctx: &Context, bridge: &IfName) {
+pub fn sync_routers_needed_by_bridge_vlans(ctx: &Context, bridge: &IfName) {
     let sync = || -> Result<()> {
         let managed_networks = lookup::read_managed_networks(ctx)?;
         let specs = managed_networks.networks.values();
@@ -631,7 +650,10 @@ pub fn sync_routers_with_bridge_ports(ctx: &Context, bridge: &IfName) {
             let is_needed = lookup::host_needs_router_for_networks(ctx, &managed_networks, tenant)?;
             let exists = lookup::open_router_netns(ctx, tenant)?.is_some();
             if is_needed && !exists {
-                converge_gateway(ctx, GatewayUpdate::for_router(tenant))?;
+                converge_host_nat_and_tenant_router(
+                    ctx,
+                    GatewayUpdate::new_update_of_nat_and_router(tenant),
+                )?;
             } else if exists && !is_needed {
                 let force = false;
                 remove_router_if_unused(ctx, tenant, force)?;
@@ -639,7 +661,7 @@ pub fn sync_routers_with_bridge_ports(ctx: &Context, bridge: &IfName) {
         }
         Ok(())
     };
-    if ctx.fabric_overlay().is_some()
+    if ctx.local_fabric_overlay_config().is_some()
         && let Err(error) = sync()
     {
         ctx.warn(format!(

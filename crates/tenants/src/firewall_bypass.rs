@@ -38,16 +38,20 @@ pub(crate) fn find_chain_with_bypassed_rule(
     // Simulate any source address, so that a rule counts whichever clients it is meant for.
     let published_flow = SimulatedFlow { has_any_source: true, ..flow.clone() };
     let published_drops = DropRules {
-        reachable: find_reachable_drops(simulator, &published_flow)?,
-        matching: find_matching_drops(simulator, &published_flow)?,
+        reachable: find_drop_chains_before_any_accept(simulator, &published_flow)?,
+        matching: find_drop_chains_ignoring_accepts(simulator, &published_flow)?,
     };
 
-    let Some(chain) =
-        find_direct_only_drop(simulator, &published_flow, router_forward, &published_drops)?
+    let Some(chain) = find_drop_rule_missing_published_flow(
+        simulator,
+        &published_flow,
+        router_forward,
+        &published_drops,
+    )?
     else {
         return Ok(None);
     };
-    if has_rule_for_uplinks(simulator, published_flow, published_drops.matching)? {
+    if has_drop_rule_naming_router_uplinks(simulator, published_flow, published_drops.matching)? {
         return Ok(None);
     }
     Ok(Some(chain))
@@ -63,7 +67,7 @@ struct DropRules {
 
 /// Returns the chain of a rule that may drop a connection addressed directly to the container, but
 /// is not among `published_drops`, the rules for `published_flow`.
-fn find_direct_only_drop(
+fn find_drop_rule_missing_published_flow(
     simulator: &mut FirewallSimulator,
     published_flow: &SimulatedFlow,
     router_forward: &PortForward,
@@ -82,7 +86,7 @@ fn find_direct_only_drop(
             service: translated_protocol_and_port(router_forward),
             ..published_flow.clone()
         };
-        let reachable = find_reachable_drops(simulator, &direct_flow)?;
+        let reachable = find_drop_chains_before_any_accept(simulator, &direct_flow)?;
         if find_chain_with_extra_rule(reachable, &published_drops.reachable).is_none() {
             continue;
         }
@@ -90,7 +94,7 @@ fn find_direct_only_drop(
         // Reachable rules alone would mislead. Only the direct flow reaches a final REJECT if an
         // earlier rule accepts the published port. That REJECT matches both flows, so it is not
         // bypassed.
-        let matching = find_matching_drops(simulator, &direct_flow)?;
+        let matching = find_drop_chains_ignoring_accepts(simulator, &direct_flow)?;
         if let Some(chain) = find_chain_with_extra_rule(matching, &published_drops.matching) {
             return Ok(Some(chain));
         }
@@ -100,17 +104,18 @@ fn find_direct_only_drop(
 
 /// Returns whether one of `matching_drops`, the rules for `flow`, is specific to the routers'
 /// uplinks. Such a rule stops matching when the flow's output link is replaced by a dummy name.
-fn has_rule_for_uplinks(
+fn has_drop_rule_naming_router_uplinks(
     simulator: &mut FirewallSimulator,
     flow: SimulatedFlow,
     matching_drops: Vec<String>,
 ) -> Result<bool> {
     let output = PLACEHOLDER_LINK_NAME.to_owned();
-    let drops_for_any_link = find_matching_drops(simulator, &SimulatedFlow { output, ..flow })?;
+    let drops_for_any_link =
+        find_drop_chains_ignoring_accepts(simulator, &SimulatedFlow { output, ..flow })?;
     Ok(find_chain_with_extra_rule(matching_drops, &drops_for_any_link).is_some())
 }
 
-fn find_reachable_drops(
+fn find_drop_chains_before_any_accept(
     simulator: &mut FirewallSimulator,
     flow: &SimulatedFlow,
 ) -> Result<Vec<String>> {
@@ -118,7 +123,7 @@ fn find_reachable_drops(
     simulator.find_chains_that_may_drop(flow, past_accepts)
 }
 
-fn find_matching_drops(
+fn find_drop_chains_ignoring_accepts(
     simulator: &mut FirewallSimulator,
     flow: &SimulatedFlow,
 ) -> Result<Vec<String>> {

@@ -31,7 +31,11 @@ pub fn warn_if_network_blocked(ctx: &Context, name: &NetworkName, spec: &Network
                 collector.check_bridge(bridge.as_str(), &spec.subnets)?;
             }
             if spec.has_outbound_nat() {
-                check_outbound_access(collector, &read_managed_network(ctx, name)?, name)?;
+                collect_outbound_firewall_blockers(
+                    collector,
+                    &read_managed_network(ctx, name)?,
+                    name,
+                )?;
             }
             Ok(())
         });
@@ -53,7 +57,7 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
     })
 }
 
-pub fn check_outbound_access(
+pub fn collect_outbound_firewall_blockers(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
@@ -61,14 +65,15 @@ pub fn check_outbound_access(
     for flow in build_outbound_sample_flows(collector, managed_networks, name)? {
         let findings = collector.find_blocking_rules(&flow)?;
         let is_blocked = !findings.is_empty();
-        collector.add_findings(findings);
-        collector.check_flow(&flow.reply_flow())?;
+        collector.add_blocking_rules_to_report(findings);
+        collector.collect_rules_blocking_flow(&flow.reply_flow())?;
 
         // A warning about the inbound direction would go unseen when a container engine later
         // publishes a port. So suggest the rule for published ports now, together with the outbound
         // rules.
         if is_blocked {
-            collector.check_flow(&build_published_port_sample_flow(&flow, name))?;
+            collector
+                .collect_rules_blocking_flow(&build_published_port_sample_flow(&flow, name))?;
         }
     }
     Ok(())
@@ -95,7 +100,7 @@ pub fn check_published_ports(
         port.fabric = false;
     }
 
-    check_port_forwards(
+    collect_blockers_of_port_forwards(
         collector,
         managed_networks,
         name,
@@ -105,7 +110,7 @@ pub fn check_published_ports(
 
 /// Checks that the host's firewall allows connections to the fabric-wide ports, which this host
 /// forwards to backends on any host.
-pub fn check_ports_published_on_all_hosts(
+pub fn collect_blockers_of_fabric_wide_ports(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     open_ports: &BTreeSet<PortForward>,
@@ -125,7 +130,7 @@ pub fn check_ports_published_on_all_hosts(
             ..PortForwardMaps::default()
         };
         if !forwards.host.is_empty() {
-            check_port_forwards(collector, managed_networks, name, &forwards)?;
+            collect_blockers_of_port_forwards(collector, managed_networks, name, &forwards)?;
         }
     }
     Ok(())
@@ -234,7 +239,7 @@ fn build_published_port_sample_flow(outbound: &SimulatedFlow, name: &NetworkName
 /// Adds a finding for each rule that blocks one of the host's `forwards` to the network `name`, or
 /// that seems meant to block it but misses. Checks at most `MAX_CHECKED_PORTS` forwards, and skips
 /// those on a loopback address.
-fn check_port_forwards(
+fn collect_blockers_of_port_forwards(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
@@ -246,23 +251,23 @@ fn check_port_forwards(
         .iter()
         .filter(|forward| !forward.address.is_some_and(|address| address.is_loopback()));
     for forward in public_forwards.take(MAX_CHECKED_PORTS) {
-        let Some(flow) = build_forwarded_flow(&outbound_flows, forward, name) else {
+        let Some(flow) = build_sample_flow_for_port_forward(&outbound_flows, forward, name) else {
             continue;
         };
         let mut findings = collector.find_blocking_rules(&flow)?;
         // If nothing blocks the port, look for the opposite mistake: a rule that was meant to block
         // the port, but misses it.
         if findings.is_empty() {
-            findings.extend(find_bypassed_rule(collector, &flow, forwards, forward)?);
+            findings.extend(find_drop_rule_bypassed_by_dnat(collector, &flow, forwards, forward)?);
         }
-        collector.add_findings(findings);
+        collector.add_blocking_rules_to_report(findings);
     }
     Ok(())
 }
 
 /// Returns a sample flow through `forward`. It is the reverse of the outbound flow whose source
 /// subnet contains the forward's destination. Returns `None` if there is no such outbound flow.
-fn build_forwarded_flow(
+fn build_sample_flow_for_port_forward(
     outbound_flows: &[SimulatedFlow],
     forward: &PortForward,
     name: &NetworkName,
@@ -284,13 +289,13 @@ fn build_forwarded_flow(
 
 /// Returns a finding if a rule seems meant to block `flow`, the flow through `host_forward`, but
 /// does not match it.
-fn find_bypassed_rule(
+fn find_drop_rule_bypassed_by_dnat(
     collector: &mut FirewallBlockerCollector<'_>,
     flow: &SimulatedFlow,
     forwards: &PortForwardMaps,
     host_forward: &PortForward,
 ) -> Result<Option<FirewallBlockerAdvice>> {
-    let Some(router_forward) = find_router_forward(forwards, host_forward) else {
+    let Some(router_forward) = find_router_dnat_behind_host_dnat(forwards, host_forward) else {
         return Ok(None);
     };
     let chain = firewall_bypass::find_chain_with_bypassed_rule(
@@ -298,11 +303,16 @@ fn find_bypassed_rule(
         flow,
         router_forward,
     )?;
-    Ok(chain
-        .map(|chain| FirewallBlockerAdvice::from_bypassed_rule(flow, &chain, host_forward.port)))
+    Ok(chain.map(|chain| {
+        FirewallBlockerAdvice::advice_for_rule_missing_published_port(
+            flow,
+            &chain,
+            host_forward.port,
+        )
+    }))
 }
 
-fn find_router_forward<'f>(
+fn find_router_dnat_behind_host_dnat<'f>(
     forwards: &'f PortForwardMaps,
     host_forward: &PortForward,
 ) -> Option<&'f PortForward> {

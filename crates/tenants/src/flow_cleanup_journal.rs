@@ -36,7 +36,7 @@ pub(crate) struct FlowJournalEntry {
 impl FlowJournalEntry {
     /// Writes a journal entry for the flows that `steps` make stale. Returns `None` if there are no
     /// such flows, in a dry run, or if writing fails.
-    pub(crate) fn write_for_steps<'s>(
+    pub(crate) fn journal_flows_made_stale_by_steps<'s>(
         ctx: &Context,
         steps: impl Iterator<Item = &'s Step>,
     ) -> Option<Self> {

@@ -39,19 +39,23 @@ impl<'a> GatewayUpdate<'a> {
         policy: RouterSyncPolicy::None,
     };
 
-    pub(crate) fn for_router(tenant: &'a TenantName) -> Self {
+    pub(crate) fn new_update_of_nat_and_router(tenant: &'a TenantName) -> Self {
         Self { tenant: Some(tenant), ..Self::NAT_ONLY }
     }
 }
 
 /// Converges the host's NAT and, if `update` has a tenant, that tenant's router. NAT is skipped if
 /// only its published ports or tunnels differ.
-pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
+pub(crate) fn converge_host_nat_and_tenant_router(
+    ctx: &Context,
+    update: GatewayUpdate<'_>,
+) -> Result<bool> {
     let GatewayUpdate { tenant, fatal_networks, removed_networks, policy } = update;
     let (mut managed_networks, locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
     // `range_changed` says that the tenants have got a new range of source addresses, under which
     // the host sees them. NAT's rules contain that range.
-    let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
+    let range_changed =
+        uplink_addressing::choose_and_save_tenant_snat_range(ctx, &mut managed_networks)?;
 
     // If the caller names networks whose failures are fatal, those are the ones being set up.
     let new_networks = fatal_networks.unwrap_or_default();
@@ -72,27 +76,27 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
             policy,
         )?;
         left_bridges = vlan_link::list_bridges_losing_port(ctx, &changes)?;
-        let joined = loop_guard::list_joined_vlans(&managed_networks, name, &changes);
+        let joined = loop_guard::list_vlans_about_to_join_fabric(&managed_networks, name, &changes);
         let changed = apply_tenant_router_changes(ctx, name, changes, fatal_networks);
         // A loop fails no attachment: its other path still carries the VLAN.
         let fatal_loops = match policy {
             RouterSyncPolicy::Create | RouterSyncPolicy::Repair => NO_NETWORK_FATAL,
             _ => fatal_networks,
         };
-        loop_guard::leave_looping_vlans(ctx, name, &joined, fatal_loops)?;
+        loop_guard::probe_and_disconnect_looping_vlans(ctx, name, &joined, fatal_loops)?;
         changed
     };
 
     // `|` runs both sides, from left to right.
     let changed = match tenant {
         None => converge_nat()?,
-        Some(name) if must_nat_precede_router(&managed_networks, name) => {
+        Some(name) if must_converge_nat_before_router(&managed_networks, name) => {
             converge_nat()? | converge_router(name)?
         }
         Some(name) => converge_router(name)? | converge_nat()?,
     };
 
-    uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
+    uplink_addressing::delete_saved_snat_range_if_unused(ctx, &managed_networks)?;
     let removed_bridges = vlan_link::list_bridges_of_networks(removed_networks);
     delete_unused_bridges_and_records(ctx, &removed_bridges)?;
     drop(locks);
@@ -107,7 +111,10 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
 
 /// Returns whether NAT is converged before the tenant's router. NAT's rules protect the host from
 /// the uplinks, so they are installed before a router is created, and removed after it is deleted.
-fn must_nat_precede_router(managed_networks: &ManagedNetworks, tenant: &TenantName) -> bool {
+fn must_converge_nat_before_router(
+    managed_networks: &ManagedNetworks,
+    tenant: &TenantName,
+) -> bool {
     managed_networks.tenants.contains_key(tenant) && managed_networks.nat_config().is_needed()
 }
 
@@ -125,9 +132,10 @@ pub(crate) fn converge_host_nat(
     fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
     let (mut managed_networks, locks) = lock_and_read_networks(ctx, None, &[])?;
-    let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
+    let range_changed =
+        uplink_addressing::choose_and_save_tenant_snat_range(ctx, &mut managed_networks)?;
     let changed = converge_hub_and_nat(ctx, &managed_networks, fatal_networks)?;
-    uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
+    uplink_addressing::delete_saved_snat_range_if_unused(ctx, &managed_networks)?;
     drop(locks);
 
     // If the tenants have got a new range of source addresses, each router has to adopt that range.
@@ -145,7 +153,10 @@ pub(crate) fn converge_tenant_routers_or_warn(
 ) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match converge_gateway(ctx, GatewayUpdate::for_router(&tenant)) {
+        match converge_host_nat_and_tenant_router(
+            ctx,
+            GatewayUpdate::new_update_of_nat_and_router(&tenant),
+        ) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
@@ -179,7 +190,7 @@ pub(crate) fn lock_and_read_networks(
     let (mut locks, _) = ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?;
     locks.push(ctx.lock_routes()?);
     if tenant.is_some() {
-        locks.push(ctx.lock_services()?);
+        locks.push(ctx.lock_router_service_tables()?);
     }
 
     Ok((lookup::read_managed_networks(ctx)?, locks))
@@ -231,7 +242,7 @@ pub(crate) fn converge_hub_then_apply_changes(
     changes: Vec<PlannedChange>,
     fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
-    if ctx.fabric_overlay().is_some() && !changes.is_empty() {
+    if ctx.local_fabric_overlay_config().is_some() && !changes.is_empty() {
         hub::compare::converge_fabric_hub_netns(ctx)?;
     }
     ConvergePlan::from(changes).apply(ctx, fatal_networks)
@@ -243,8 +254,8 @@ fn converge_hub_and_nat(
     managed_networks: &ManagedNetworks,
     fatal_networks: FatalErrorScope<'_>,
 ) -> Result<bool> {
-    let mut changed =
-        ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;
+    let mut changed = ctx.local_fabric_overlay_config().is_some()
+        && hub::compare::converge_fabric_hub_netns(ctx)?;
     changed |= plan_full_nat_changes(ctx, managed_networks)?.apply(ctx, fatal_networks)?;
 
     // Run a second round: a bridge whose gateway was removed in the first round no longer needs

@@ -9,7 +9,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::router::stale::StaleRouterFirewallState;
 use netpipe_plan::{RouterStep, RouterStepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{StoreId, TenantName};
@@ -26,7 +26,7 @@ pub(crate) struct PatchableNftTableDefinition {
     pub layout: fn(StoreId) -> NftTable,
     pub describe: fn(&NftTablePatch) -> String,
     /// Returns the connections and set elements that a patch makes stale.
-    pub stale: fn(&NftTablePatch) -> StaleRouterEntries,
+    pub stale: fn(&NftTablePatch) -> StaleRouterFirewallState,
 }
 
 #[derive(Clone, Copy)]
@@ -38,24 +38,26 @@ enum TableCondition {
 }
 
 impl PatchableNftTableDefinition {
-    pub fn read_error_message(&self) -> impl Fn() -> String {
+    pub fn build_table_read_error_context(&self) -> impl Fn() -> String {
         || format!("cannot read the nftables table `{}`", self.name)
     }
 
     /// Returns `None` if the router or the table does not exist.
-    pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
+    pub fn open_nft_table_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
         let Some(netns) = router else {
             return Ok(None);
         };
-        netns.run_inside(|| OpenNftTable::open(self.name))?.or_fail_with(self.read_error_message())
+        netns
+            .run_inside(|| OpenNftTable::open(self.name))?
+            .or_fail_with(self.build_table_read_error_context())
     }
 
-    pub fn open_for_tenant(
+    pub fn open_nft_table_in_tenant_router(
         &self,
         ctx: &Context,
         tenant: &TenantName,
     ) -> Result<Option<OpenNftTable>> {
-        self.open_in_netns(
+        self.open_nft_table_in_netns(
             open_named_netns_if_exists(&names::router_netns_name(tenant, ctx.store_id()?))?
                 .as_ref(),
         )
@@ -70,8 +72,9 @@ impl PatchableNftTableDefinition {
         desired: DesiredTableContents,
     ) -> Option<PlannedChange> {
         let patch = NftTablePatch::from_diff((self.layout)(store), snapshot, desired);
-        (!patch.is_empty())
-            .then(|| self.patch_to_change(store, tenant, (self.describe)(&patch), patch))
+        (!patch.is_empty()).then(|| {
+            self.wrap_patch_in_planned_change(store, tenant, (self.describe)(&patch), patch)
+        })
     }
 
     /// Reads the whole table, and compares it with the result of `build_desired`, which returns
@@ -104,8 +107,8 @@ impl PatchableNftTableDefinition {
 
         let Self { name, noun, .. } = self;
         let description = format!("the nftables table `{name}` of the {noun}s {problem}");
-        let replacement = NftTablePatch::new_replacement(layout, desired);
-        Ok(Some(self.patch_to_change(store, tenant, description, replacement)))
+        let replacement = NftTablePatch::new_patch_recreating_table(layout, desired);
+        Ok(Some(self.wrap_patch_in_planned_change(store, tenant, description, replacement)))
     }
 
     fn read_whole_table(
@@ -116,7 +119,8 @@ impl PatchableNftTableDefinition {
         let Some(mut table) = table else {
             return Ok((TableCondition::Missing, NftTableSnapshot::default()));
         };
-        let snapshot = table.read_snapshot(layout).or_fail_with(self.read_error_message())?;
+        let snapshot =
+            table.read_snapshot(layout).or_fail_with(self.build_table_read_error_context())?;
         Ok(match snapshot {
             Some(snapshot) => (TableCondition::Intact, snapshot),
             None => (TableCondition::Damaged, NftTableSnapshot::default()),
@@ -131,7 +135,7 @@ impl PatchableNftTableDefinition {
         PlannedChange::from_step(description, &netns, step)
     }
 
-    pub fn patch_to_change(
+    pub fn wrap_patch_in_planned_change(
         &self,
         store: StoreId,
         tenant: &TenantName,

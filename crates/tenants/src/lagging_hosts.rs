@@ -19,7 +19,7 @@ use netpipe_spec::{TenantName, escape_and_truncate};
 pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     for tenant in lookup::list_tenants_with_router(ctx)? {
-        let differs = router_snapshot::with_freshly_read_snapshot(
+        let differs = router_snapshot::run_with_fresh_router_snapshot(
             ctx,
             managed_networks.for_tenant(&tenant),
             |snapshot| do_names_or_backends_differ(ctx, snapshot),
@@ -43,7 +43,7 @@ fn do_names_or_backends_differ(ctx: &Context, router: &RouterSnapshot<'_>) -> Re
 /// Returns whether this host's routers for `tenants` match the network records. If there
 /// is at least one such router, the host's NAT must match too. Ignores changes that cannot be
 /// planned, because they indicate a fault and not a delay.
-pub fn has_this_host_applied_networks(
+pub fn local_routers_match_network_records(
     ctx: &Context,
     tenants: &BTreeSet<TenantName>,
 ) -> Result<bool> {
@@ -80,11 +80,14 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
     // Do not wait in the agent: the agent changes networks on behalf of a container engine, which
     // must not be delayed. Unlike a command, the agent has a record cache.
     let is_agent = ctx.records.config().cache.is_some();
-    if ctx.fabric_overlay().is_none() || is_agent || netpipe_exec::dry_run::is_enabled() {
+    if ctx.local_fabric_overlay_config().is_none()
+        || is_agent
+        || netpipe_exec::dry_run::is_enabled()
+    {
         return;
     }
 
-    match wait_for_hosts_of_tenant(ctx, tenant) {
+    match wait_for_hosts_to_apply_tenant_change(ctx, tenant) {
         Ok(hosts) => {
             for host in &hosts {
                 ctx.warn_once(format!(
@@ -102,7 +105,10 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
 
 /// Waits for the hosts that run the tenant's containers to apply the latest write to the tenant's
 /// existing networks. Returns the hosts that have not done so in time.
-fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
+fn wait_for_hosts_to_apply_tenant_change(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<BTreeSet<String>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let names = Vec::from_iter(managed_networks.networks_of_tenant(tenant).map(|(name, _)| name));
 
@@ -119,5 +125,5 @@ fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeS
     for hosts_by_ip in mesh.locations.into_values() {
         hosts.extend(hosts_by_ip.into_values());
     }
-    ctx.records.wait_for_hosts_to_apply(hosts, latest_revision, &ctx.interrupt)
+    ctx.records.wait_for_hosts_to_apply_networks(hosts, latest_revision, &ctx.interrupt)
 }

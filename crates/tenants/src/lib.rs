@@ -54,9 +54,10 @@ mod uplink_seal;
 
 pub use change_plan::ConvergePlan;
 pub use converge::{
-    ComparisonDepth, ConvergeComponentId, ConvergeScope, converge, plan_component_convergence,
-    plan_convergence_to_depth, sync_nat_with_host_routing, sync_routers_with_bridge_ports,
-    wait_for_running_commands, with_routers_of_fabric_vlans,
+    ComparisonDepth, ConvergeComponentId, ConvergeScope, converge,
+    create_vlan_routers_then_add_vlans, plan_component_convergence,
+    plan_full_or_skeleton_convergence, sync_nat_with_host_routing,
+    sync_routers_needed_by_bridge_vlans, wait_for_running_commands,
 };
 
 #[cfg(test)]

@@ -30,21 +30,26 @@ const HUB_NETNS_PREFIX: &str = "netpipe.";
 /// newer netpipe.
 pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
     let mut records = Vec::new();
-    for (name, record) in ctx.registry()?.network_record_results()? {
+    for (name, record) in ctx.registry()?.list_networks_with_decode_errors()? {
         let Ok(record) = record else { continue };
-        records.push((name, of_network::add_awaited_report(ctx, &record)?.unwrap_or(record)));
+        records.push((
+            name,
+            of_network::build_record_with_awaited_bridge_report(ctx, &record)?.unwrap_or(record),
+        ));
     }
-    let mut managed_networks =
-        ManagedNetworks { overlay: ctx.fabric_overlay(), ..ManagedNetworks::from_records(records) };
+    let mut managed_networks = ManagedNetworks {
+        overlay: ctx.local_fabric_overlay_config(),
+        ..ManagedNetworks::from_records(records)
+    };
 
     if !managed_networks.tenants.is_empty() {
         managed_networks.conntrack_size = conntrack::load_module_and_read_max_entries();
         managed_networks.snat_range = tenant_snat_range::read_or_default(ctx);
-        managed_networks.helpers = ConntrackHelper::list_loaded();
+        managed_networks.helpers = ConntrackHelper::list_helpers_with_loaded_module();
     }
 
     if managed_networks.overlay.is_some() {
-        crate::loop_guard::withhold_looping_segments(ctx, &mut managed_networks)?;
+        crate::loop_guard::exclude_looping_vlans_from_fabric(ctx, &mut managed_networks)?;
     }
     Ok(managed_networks)
 }
@@ -72,7 +77,7 @@ pub fn open_router_netns(ctx: &Context, tenant: &TenantName) -> Result<Option<Ne
 }
 
 pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(ctx.fabric_overlay().is_none()
+    Ok(ctx.local_fabric_overlay_config().is_none()
         || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
 }
 
@@ -108,7 +113,7 @@ pub(crate) fn host_needs_router_for_networks(
 
     // Containers in routed networks are on no bridge. They are recorded under the name of the
     // router's uplink.
-    Ok(registry.link_is_used(&names::host_uplink_ifname(*number))?
+    Ok(registry.is_link_used_by_attachment(&names::host_uplink_ifname(*number))?
         || port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant))
 }
 
@@ -164,7 +169,7 @@ pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
 pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let netns_names = named_netns::list_names()?;
     let may_have_hub = netns_names.iter().any(|name| name.starts_with(HUB_NETNS_PREFIX));
-    Ok(ctx.fabric_overlay().is_some()
+    Ok(ctx.local_fabric_overlay_config().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
 
@@ -190,7 +195,7 @@ pub fn require_router_attach_point(
         name,
         record.spec,
         ctx.store_id()?,
-        ctx.fabric_overlay(),
+        ctx.local_fabric_overlay_config(),
     )
     .ok_or_else(not_routed)?;
     let mtu =
@@ -222,7 +227,7 @@ fn may_have_machines_behind_bridge(
     let Some(vlan) = spec.vlan else {
         return Ok(false);
     };
-    Ok((ctx.has_host_link(bridge)? && of_network::is_users_bridge(ctx, bridge)?)
+    Ok((ctx.has_host_link(bridge)? && of_network::is_bridge_created_explicitly(ctx, bridge)?)
         || of_network::has_port_in_vlan(ctx, bridge, vlan)?
         || (spec.is_carried_by_fabric() && of_network::has_tunnel_in_vlan(ctx, bridge, vlan)?))
 }

@@ -10,9 +10,9 @@ use crate::mesh;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::Executor;
-use netpipe_host::loop_detection::LiveBridge;
+use netpipe_host::loop_detection::BridgeForwardingSnapshot;
 use netpipe_host::recorded_loops;
-use netpipe_plan::loops::{Path, RecordedPaths, fabric_vlan_of};
+use netpipe_plan::loops::{Path, RecordedLayer2Topology, fabric_vlan_of};
 use netpipe_plan::router::names;
 use netpipe_plan::{RouterStep, RouterStepNetns, Step};
 use netpipe_registry::keys;
@@ -20,13 +20,13 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName, VlanId};
 use netpipe_sys::lock::FileLock;
 
 /// Makes this host's routers leave the fabric's segments in which the records have a loop.
-pub(crate) fn withhold_looping_segments(
+pub(crate) fn exclude_looping_vlans_from_fabric(
     ctx: &Context,
     managed: &mut ManagedNetworks,
 ) -> Result<()> {
-    let mut paths = RecordedPaths::default();
+    let mut paths = RecordedLayer2Topology::default();
     for (name, spec) in &managed.networks {
-        paths.set_network(name, spec);
+        paths.update_network_fabric_vlan(name, spec);
     }
     if paths.fabric_vlans.is_empty() {
         return Ok(());
@@ -64,7 +64,7 @@ pub(crate) struct JoinedVlan {
 }
 
 /// Lists the VLANs in which a router's `changes` create its link to the bridge or to other hosts.
-pub(crate) fn list_joined_vlans(
+pub(crate) fn list_vlans_about_to_join_fabric(
     managed: &ManagedNetworks,
     tenant: &TenantName,
     changes: &[PlannedChange],
@@ -97,7 +97,7 @@ pub(crate) fn list_joined_vlans(
 
 /// Probes the VLANs that a router has just joined, and deletes its link to the other hosts in each
 /// that loops. That is an error for `fatal_networks`, and otherwise a warning.
-pub(crate) fn leave_looping_vlans(
+pub(crate) fn probe_and_disconnect_looping_vlans(
     ctx: &Context,
     tenant: &TenantName,
     joined: &[JoinedVlan],
@@ -106,7 +106,7 @@ pub(crate) fn leave_looping_vlans(
     let ctx = &ctx.to_uninterruptible();
     let mut outcome = Ok(());
     for JoinedVlan { network, bridge, vlan } in joined {
-        let Some(mut bridge) = LiveBridge::read(ctx, bridge.as_str()) else {
+        let Some(mut bridge) = BridgeForwardingSnapshot::read(ctx, bridge.as_str()) else {
             continue;
         };
         let Some(found) = bridge.probe_fabric_vlan(network, *vlan, &ctx.interrupt) else {
@@ -114,7 +114,8 @@ pub(crate) fn leave_looping_vlans(
         };
 
         let router = RouterStepNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
-        let step = router.wrap_step(RouterStep::DelPort(names::layer2_vxlan_ifname(network)));
+        let step =
+            router.wrap_as_step_in_netns(RouterStep::DelPort(names::layer2_vxlan_ifname(network)));
         Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt).run_steps(&[step])?;
         let error = found.into_error();
         if fatal_networks.is_none_or(|names| names.contains(network)) {
@@ -128,11 +129,11 @@ pub(crate) fn leave_looping_vlans(
 
 /// Holds this host's routers back while the others join a VLAN, so that it is this host's probe
 /// that finds a loop through a switch, and the command can fail.
-pub(crate) struct LastToJoin {
+pub(crate) struct JoinVlanLastLockGuard {
     _routes_lock: FileLock,
 }
 
-impl LastToJoin {
+impl JoinVlanLastLockGuard {
     /// Returns `None` unless the change gives the fabric a VLAN that a port of this host has too.
     pub(crate) fn begin(
         ctx: &Context,
@@ -142,12 +143,14 @@ impl LastToJoin {
         // The agent, which has a cache, must not keep an engine waiting.
         let may_wait = ctx.records.config().cache.is_none() && !netpipe_exec::dry_run::is_enabled();
         let has_port = |(bridge, vlan): (IfName, VlanId)| {
-            let bridge = LiveBridge::read(ctx, bridge.as_str());
-            bridge.is_some_and(|bridge| bridge.loop_ports(Some(vlan)).next().is_some())
+            let bridge = BridgeForwardingSnapshot::read(ctx, bridge.as_str());
+            bridge.is_some_and(|bridge| {
+                bridge.list_ports_that_may_loop_in_vlan(Some(vlan)).next().is_some()
+            })
         };
         if !may_wait
-            || ctx.fabric_overlay().is_none()
-            || !recorded_loops::enters_fabric(before, after)
+            || ctx.local_fabric_overlay_config().is_none()
+            || !recorded_loops::change_puts_new_vlan_on_fabric(before, after)
             || !fabric_vlan_of(after).is_some_and(has_port)
         {
             return Ok(None);
@@ -164,7 +167,7 @@ impl LastToJoin {
         };
         let mut hosts = BTreeSet::from_iter(mesh::read_fabric_hosts(ctx)?.0.into_keys());
         hosts.remove(&ctx.host);
-        ctx.records.wait_for_hosts_to_apply(hosts, stored.mod_revision, &ctx.interrupt)?;
+        ctx.records.wait_for_hosts_to_apply_networks(hosts, stored.mod_revision, &ctx.interrupt)?;
         Ok(())
     }
 }

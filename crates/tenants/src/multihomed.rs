@@ -288,7 +288,7 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
 
 /// Returns a warning if `steps` delete the default route on which another interface's published
 /// ports depend.
-pub fn ports_lose_default_route_warning(
+pub fn format_lost_default_route_warning(
     steps: &[Step],
     records: &[AttachmentRecord],
 ) -> Option<String> {

@@ -20,7 +20,7 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 
 /// The desired and the actual configuration of one namespace, from which changes are planned. Call
-/// `plan_global_sysctls`, `plan_tunnel_changes` and `plan_remaining_changes`, in that order.
+/// `plan_global_sysctls`, `plan_tunnel_changes` and `plan_link_address_and_route_changes`, in that order.
 pub(crate) struct NetnsDiff {
     netns: RouterStepNetns,
     pub desired: BTreeSet<NetnsConfigObject>,
@@ -59,7 +59,7 @@ impl NetnsDiff {
         self.desired
             .difference(&self.actual)
             .filter(|object| object.is_global_sysctl())
-            .map(|object| PlannedChange::for_missing_object(&self.netns, object))
+            .map(|object| PlannedChange::change_adding_missing_netns_object(&self.netns, object))
             .collect()
     }
 
@@ -86,9 +86,9 @@ impl NetnsDiff {
             // `DelPort` deletes the link of that name, here the old tunnel.
             let mut steps = Vec::new();
             if existing.is_some() {
-                steps.push(self.netns.wrap_step(RouterStep::DelPort(name.clone())));
+                steps.push(self.netns.wrap_as_step_in_netns(RouterStep::DelPort(name.clone())));
             }
-            steps.push(self.netns.wrap_step(RouterStep::AddTunnel(tunnel.clone())));
+            steps.push(self.netns.wrap_as_step_in_netns(RouterStep::AddTunnel(tunnel.clone())));
 
             let problem = if existing.is_some() { "has other settings" } else { "is missing" };
             changes.push(PlannedChange::new(format!("its tunnel `{name}` {problem}"), steps));
@@ -119,7 +119,7 @@ impl NetnsDiff {
 
         obstacles
             .iter()
-            .map(|object| PlannedChange::for_extra_object(&self.netns, object))
+            .map(|object| PlannedChange::change_deleting_extra_netns_object(&self.netns, object))
             .collect()
     }
 
@@ -127,7 +127,7 @@ impl NetnsDiff {
     ///
     /// Without `are_remote_records_current`, the existing routes, neighbours and FDB entries on
     /// tunnels are kept.
-    pub fn plan_remaining_changes(
+    pub fn plan_link_address_and_route_changes(
         mut self,
         are_remote_records_current: bool,
     ) -> Vec<PlannedChange> {
@@ -158,7 +158,7 @@ impl NetnsDiff {
                 continue;
             }
 
-            let change = PlannedChange::for_missing_object(&self.netns, object);
+            let change = PlannedChange::change_adding_missing_netns_object(&self.netns, object);
             // The user is already told that the link is created anew, which explains everything
             // that is missing on it.
             if is_on_any_link(object, &self.recreated_links) {
@@ -193,7 +193,7 @@ impl NetnsDiff {
             if is_on_unrecorded_port || is_replaced || may_be_newer_than_records {
                 continue;
             }
-            changes.push(PlannedChange::for_extra_object(&self.netns, object));
+            changes.push(PlannedChange::change_deleting_extra_netns_object(&self.netns, object));
         }
         changes
     }
@@ -233,10 +233,10 @@ pub(crate) fn link_names_matching(
 /// Returns the objects that exist in a namespace, except its sysctls.
 fn netlink_dump_to_config_objects(netns_dump: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
     let mut objects = BTreeSet::new();
-    insert_link_settings(&mut objects, netns_dump);
-    insert_addresses(&mut objects, netns_dump);
-    insert_routes(&mut objects, netns_dump);
-    insert_fdb_and_neighbour_entries(&mut objects, netns_dump);
+    collect_link_settings_from_dump(&mut objects, netns_dump);
+    collect_addresses_from_dump(&mut objects, netns_dump);
+    collect_routes_from_dump(&mut objects, netns_dump);
+    collect_fdb_and_neighbours_from_dump(&mut objects, netns_dump);
     objects
 }
 
@@ -244,7 +244,10 @@ fn link_name_by_index(netns_dump: &RouterNetlinkDump, index: u32) -> Option<IfNa
     netns_dump.links.get(&index)?.name.parse().ok()
 }
 
-fn insert_link_settings(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+fn collect_link_settings_from_dump(
+    objects: &mut BTreeSet<NetnsConfigObject>,
+    netns_dump: &RouterNetlinkDump,
+) {
     let name_of = |index| link_name_by_index(netns_dump, index);
     for link in netns_dump.links.values() {
         let Some(ifname) = name_of(link.index) else {
@@ -269,7 +272,10 @@ fn insert_link_settings(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &
     }
 }
 
-fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+fn collect_addresses_from_dump(
+    objects: &mut BTreeSet<NetnsConfigObject>,
+    netns_dump: &RouterNetlinkDump,
+) {
     for address in &netns_dump.addresses {
         if is_not_loopback_or_link_local6(address)
             && let Some(link) = link_name_by_index(netns_dump, address.link)
@@ -279,7 +285,10 @@ fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &Rout
     }
 }
 
-fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+fn collect_routes_from_dump(
+    objects: &mut BTreeSet<NetnsConfigObject>,
+    netns_dump: &RouterNetlinkDump,
+) {
     let name_of = |index| link_name_by_index(netns_dump, index);
     for route in &netns_dump.routes {
         // A route need not have a link at all. Skip a route only if it has a link whose name cannot
@@ -287,17 +296,20 @@ fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterN
         let link = route.link.and_then(name_of);
         let has_unknown_link = route.link.is_some() && link.is_none();
         if !has_unknown_link {
-            objects.insert(NetnsConfigObject::Route(route.with_link(link)));
+            objects.insert(NetnsConfigObject::Route(route.with_output_link_identifier(link)));
         }
     }
     for (mark, route) in &netns_dump.marked {
         if let Some(link) = route.link.and_then(name_of) {
-            objects.insert(NetnsConfigObject::MarkedRoute(*mark, route.with_link(Some(link))));
+            objects.insert(NetnsConfigObject::MarkedRoute(
+                *mark,
+                route.with_output_link_identifier(Some(link)),
+            ));
         }
     }
 }
 
-fn insert_fdb_and_neighbour_entries(
+fn collect_fdb_and_neighbours_from_dump(
     objects: &mut BTreeSet<NetnsConfigObject>,
     netns_dump: &RouterNetlinkDump,
 ) {

@@ -61,13 +61,13 @@ macro_rules! rule {
 pub(crate) use rule;
 
 /// Returns a chain without a hook, which packets reach only by a jump or goto.
-pub(crate) fn regular_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain {
+pub(crate) fn build_unhooked_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain {
     NftChain { name, hook: None, is_nat: false, rules }
 }
 
 /// Returns a chain that is attached to `hook`. The chain is a NAT chain if `priority` is one of
 /// this module's DNAT or SNAT priorities.
-pub(crate) fn base_chain(
+pub(crate) fn build_hooked_base_chain(
     name: &'static str,
     hook: NfHook,
     priority: i32,

@@ -73,14 +73,14 @@ pub(crate) fn plan_table_change(
     };
     match existing.diff_against_desired(&table) {
         None => None,
-        Some(NftTableDiff::Elements(edit)) => plan_element_edit(netns, name, edit),
+        Some(NftTableDiff::Elements(edit)) => plan_nft_set_element_changes(netns, name, edit),
         Some(NftTableDiff::Definition) => {
             Some(plan_write("has other rules", table, existing.elements))
         }
     }
 }
 
-fn plan_element_edit(
+fn plan_nft_set_element_changes(
     netns: &RouterStepNetns,
     name: &'static str,
     edit: SetElementChanges,

@@ -35,7 +35,10 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
 ///
 /// If no topology is being applied, records that a command uses them instead. Skips objects that
 /// have no record, or that are not removed with their last user anyway.
-pub fn claim_for_topology_or_command(ctx: &Context, objects: &[SharedObjectName]) -> Result<()> {
+pub fn record_topology_or_command_as_user(
+    ctx: &Context,
+    objects: &[SharedObjectName],
+) -> Result<()> {
     let topology = ctx.origin.topology_name();
     let mut usage_reader = ObjectUsageReader::new(ctx);
 
@@ -54,7 +57,7 @@ pub fn claim_for_topology_or_command(ctx: &Context, objects: &[SharedObjectName]
         if let SharedObjectRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
-            claim_for_topology_or_command(ctx, &[SharedObjectName::Bridge(bridge.clone())])?;
+            record_topology_or_command_as_user(ctx, &[SharedObjectName::Bridge(bridge.clone())])?;
         }
         let _lock = lock_all_claims_on_host(ctx)?;
         update_object_users_with_retry(ctx, object, |usage| usage.users_after_claim(topology))?;
@@ -128,7 +131,7 @@ pub fn release_and_delete_if_last_user(
     }
 
     for _ in 0..MAX_CAS_ATTEMPTS {
-        match attempt_release(ctx, object, user, is_creator)? {
+        match try_release_shared_object_claim(ctx, object, user, is_creator)? {
             ReleaseAttempt::Removed => return Ok(true),
             ReleaseAttempt::NothingRemoved => return Ok(false),
             ReleaseAttempt::ReadAgain => {}
@@ -146,7 +149,7 @@ enum ReleaseAttempt {
 }
 
 /// Reads who uses `object`, and then removes either the object or only the claim of `user`.
-fn attempt_release(
+fn try_release_shared_object_claim(
     ctx: &Context,
     object: &SharedObjectName,
     user: &ObjectUser,
@@ -163,7 +166,7 @@ fn attempt_release(
     let mut usage_reader = ObjectUsageReader::new(ctx);
     let usage = usage_reader.read_usage_for_record(object, record.as_ref())?;
     if usage.is_removed_when_released_by(user, is_creator) {
-        return attempt_removal(ctx, object, record.as_ref(), &usage_reader);
+        return try_delete_unused_shared_object(ctx, object, record.as_ref(), &usage_reader);
     }
 
     let remaining_users = usage.users_after_release(user, is_creator);
@@ -179,7 +182,7 @@ fn attempt_release(
 }
 
 /// Removes an object in which `usage_reader` has found no other user.
-fn attempt_removal(
+fn try_delete_unused_shared_object(
     ctx: &Context,
     object: &SharedObjectName,
     record: Option<&SharedObjectRecord>,
@@ -239,14 +242,14 @@ fn write_object_users_if_unchanged(
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
-            registry.update_record_users(&**before, &after)
+            registry.replace_record_if_unchanged(&**before, &after)
         }
         SharedObjectRecord::Tunnel(before) => {
             let _lock = ctx.lock_tunnel(&before.name)?;
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
-            registry.update_record_users(&**before, &after)
+            registry.replace_record_if_unchanged(&**before, &after)
         }
     }
 }
@@ -271,7 +274,7 @@ fn write_network_users_if_unchanged(
         after.users.clear();
     }
 
-    let is_written = registry.update_network_users(name, before, &after)?;
+    let is_written = registry.replace_network_record_if_unchanged(name, before, &after)?;
     // The Podman networks and CDI files may now have to include the network.
     if is_taken_over_from_docker {
         setup::sync_cdi_and_podman_networks_or_warn(ctx);

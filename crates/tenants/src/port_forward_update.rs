@@ -42,7 +42,7 @@ pub(super) fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord
                 tenant,
             )?);
         }
-        changes.extend(router::compare::plan_table_if_router_exists(
+        changes.extend(router::compare::plan_main_nft_table_if_router_exists(
             ctx,
             &managed_networks,
             tenant,

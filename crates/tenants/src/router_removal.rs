@@ -2,7 +2,7 @@
 
 use crate::change_plan::ConvergePlan;
 use crate::gateway_update::{
-    ALL_NETWORKS_FATAL, GatewayUpdate, converge_gateway, lock_and_read_networks,
+    ALL_NETWORKS_FATAL, GatewayUpdate, converge_host_nat_and_tenant_router, lock_and_read_networks,
 };
 use crate::router::compare::RouterSyncPolicy;
 use crate::router::vlan_link;
@@ -23,9 +23,9 @@ pub(super) fn remove_router_if_unused(
     // If the tenant has no networks left, converging its router removes the router.
     if !managed_networks.tenants.contains_key(tenant) {
         let policy = if force { RouterSyncPolicy::Force } else { RouterSyncPolicy::None };
-        return converge_gateway(
+        return converge_host_nat_and_tenant_router(
             ctx,
-            GatewayUpdate { policy, ..GatewayUpdate::for_router(tenant) },
+            GatewayUpdate { policy, ..GatewayUpdate::new_update_of_nat_and_router(tenant) },
         );
     }
 
@@ -52,7 +52,7 @@ fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     // The router's conntrack statistics vanish with it, so note first whether it has hit its
     // connection limit.
     if let (Some(router), Some(number)) = (router, number) {
-        router::connection_limit::remember_if_limit_was_hit(&router, number);
+        router::connection_limit::record_limit_drops_in_host_nat_table(&router, number);
     }
 
     let changes = router::compare::plan_router_changes(

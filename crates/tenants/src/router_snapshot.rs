@@ -21,7 +21,7 @@ pub(crate) struct RouterSnapshot<'s> {
 
 /// Reads a tenant's router and passes it to `compare`. Returns the default value if the router does
 /// not exist, or if the tenant has no networks, which may mean that the wrong store is in use.
-pub(crate) fn with_freshly_read_snapshot<T: Default>(
+pub(crate) fn run_with_fresh_router_snapshot<T: Default>(
     ctx: &Context,
     tenant: TenantNetworksView<'_>,
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
@@ -56,7 +56,7 @@ pub(crate) fn list_routed_attachments(
     let registry = ctx.registry()?;
     let number = tenant.managed_networks.tenants.get(tenant.name);
     match number.copied().map(names::host_uplink_ifname) {
-        Some(uplink) if has_router || registry.link_is_used(&uplink)? => {
+        Some(uplink) if has_router || registry.is_link_used_by_attachment(&uplink)? => {
             registry.find_attachments_on_link(&uplink, |_| true)
         }
         _ => Ok(Vec::new()),

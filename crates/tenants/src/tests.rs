@@ -95,7 +95,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
     let managed_networks = ManagedNetworks { overlay: Some(overlay), ..one_tenant_networks() };
 
     let objects = BTreeSet::from_iter(
-        managed_networks.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh),
+        managed_networks.build_routes_to_remote_containers(&"acme".parse().unwrap(), &mesh),
     );
     // A host's next hop consists of a neighbour entry and an FDB entry.
     assert_eq!(objects.len(), (CONTAINERS + 2 * OTHER_HOSTS) as usize);

@@ -21,7 +21,7 @@ const SEALED_UDP_LENGTH: u16 = 1;
 const UDP_LENGTH_OFFSET: u32 = 4;
 
 /// Returns the router's neighbour entry for the host.
-pub(crate) fn build_host_neighbour(
+pub(crate) fn build_router_neighbour_entry_for_host(
     uplink: &IfName,
     tenant_number: u16,
     family: IpFamily,
@@ -31,7 +31,7 @@ pub(crate) fn build_host_neighbour(
 }
 
 /// Returns the sysctl with which the host also discards the other IPv4 protocols of sealed frames.
-pub(crate) fn build_host_end_sysctl(uplink: &IfName) -> NetnsConfigObject {
+pub(crate) fn build_drop_l2_multicast_unicast_sysctl(uplink: &IfName) -> NetnsConfigObject {
     NetnsConfigObject::new_link_sysctl("ipv4/conf", uplink, "drop_unicast_in_l2_multicast", "1")
 }
 
@@ -39,14 +39,14 @@ pub(crate) fn build_host_end_sysctl(uplink: &IfName) -> NetnsConfigObject {
 ///
 /// IPv6 has the same sysctl as IPv4, but applies it before any rule could unseal the frame
 /// (`ip6_rcv_core` in net/ipv6/ip6_input.c).
-pub(crate) fn build_datagram_seal_rule() -> NftRule {
+pub(crate) fn build_ipv6_udp_length_mangling_rule() -> NftRule {
     let to_uplink = match_ifname(Destination, ROUTER_UPLINK_IFNAME);
     let seal = NftExpr::SetUdpLength(SEALED_UDP_LENGTH);
     rule!("only the host's table reads this" => to_uplink, match_ipv6(), match_udp(), seal)
 }
 
 /// Builds the host's rules that unseal packets. They must run before connection tracking.
-pub(crate) fn build_unseal_rules(has_ipv6: bool) -> Vec<NftRule> {
+pub(crate) fn build_rules_restoring_mangled_packets(has_ipv6: bool) -> Vec<NftRule> {
     let comment = "tenants reach nothing without this table";
     let mut rules = vec![rule!(comment => NftExpr::ToMac(SEAL_MAC), NftExpr::SetPacketTypeHost)];
     if has_ipv6 {

@@ -41,7 +41,7 @@ pub(super) fn restore_from_backup(
     let interrupt = Interrupt::install_handlers()?;
     let man_pages = PendingManPages::start_rendering();
     let restored = netpipe_fabric::backup::restore(global, file, underlay, &interrupt)?;
-    man_pages.install_after(&restored.enrolment, out);
+    man_pages.install_if_enrolment_installed_units(&restored.enrolment, out);
 
     let ctx = &restored.enrolment.ctx;
     let missing_hosts = &restored.missing;

@@ -18,7 +18,7 @@ use netpipe_fabric::{
     UnderlayOptions, not_in_fabric_error,
 };
 use netpipe_host::firewall_check;
-use netpipe_host::setup::man_pages::ShellHelpFiles;
+use netpipe_host::setup::man_pages::ManPageAndCompletionFiles;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_sys::signal::Interrupt;
@@ -134,14 +134,14 @@ fn enrol_and_install_man_pages(
     let interrupt = Interrupt::install_handlers()?;
     let man_pages = PendingManPages::start_rendering();
     let enrolment = enrol(&interrupt)?;
-    man_pages.install_after(&enrolment, out);
+    man_pages.install_if_enrolment_installed_units(&enrolment, out);
     Ok(enrolment)
 }
 
 /// The manual pages and completions, which a thread renders during an enrolment.
 pub(super) struct PendingManPages {
     /// `None` on a host without systemd, where the enrolment installs nothing.
-    render_thread: Option<JoinHandle<Result<ShellHelpFiles>>>,
+    render_thread: Option<JoinHandle<Result<ManPageAndCompletionFiles>>>,
 }
 
 impl PendingManPages {
@@ -151,7 +151,11 @@ impl PendingManPages {
     }
 
     /// Installs the files if `enrolment` has installed the systemd units.
-    pub(super) fn install_after(self, enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
+    pub(super) fn install_if_enrolment_installed_units(
+        self,
+        enrolment: &EnrolmentOutcome,
+        out: &ConsolePrinter,
+    ) {
         if enrolment.has_units
             && let Some(render_thread) = self.render_thread
             && let Ok(files) = JoinHandle::join(render_thread)
@@ -213,7 +217,7 @@ fn probe_and_print_enrolment(
     for fault in &faults {
         out.print_warning(&format!(
             "{}; {}",
-            fault.detail_with_remote_host(&membership.name),
+            fault.detail_prefixed_with_remote_host(&membership.name),
             fault.fix_hint()
         ));
     }

@@ -36,7 +36,7 @@ pub(super) fn leave_fabric(
 
 pub(super) fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
     // Ignore errors here: the leave operation itself will report them.
-    let count = netpipe_fabric::count_connected_containers(global).unwrap_or(0);
+    let count = netpipe_fabric::count_containers_using_fabric(global).unwrap_or(0);
     let question = format!(
         "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
     );

@@ -19,8 +19,12 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     let mut ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
     let membership = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
 
-    let result = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
-        .and_then(|health| fabric_status_from_report(health, &membership.name));
+    let result = HealthReport::run_checks_until_fabric_settles(
+        global,
+        &mut ctx,
+        &SetupPaths::for_this_host(),
+    )
+    .and_then(|health| fabric_status_from_report(health, &membership.name));
     let status = result.map_err(|error| {
         netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, membership).unwrap_or(error)
     })?;
@@ -50,7 +54,7 @@ fn fabric_status_from_report(health: HealthReport, local_host: &str) -> Result<F
     other_problems.retain(|problem| problem.is_problem() && !status.faults.contains(problem));
 
     for mut problem in other_problems {
-        problem.detail = problem.detail_with_remote_host(local_host);
+        problem.detail = problem.detail_prefixed_with_remote_host(local_host);
         status.warnings.push(problem.with_default_host(local_host));
     }
     Ok(status)

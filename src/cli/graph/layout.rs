@@ -55,7 +55,8 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let legend_bottom = diagram.height;
     let placed_hosts = place_hosts(&mut diagram, hosts, lane, legend_bottom);
-    let placed_peers = place_peers(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
+    let placed_peers =
+        position_tunnel_peer_boxes(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
 
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
         let line =
@@ -197,7 +198,7 @@ struct PlacedPeers<'g> {
 
 /// Stacks the peers' boxes in the lane from `top` downwards. Each box is as close to the height of
 /// its tunnels as it can be without overlapping the previous box.
-fn place_peers<'g>(
+fn position_tunnel_peer_boxes<'g>(
     graph: &NetworkGraph,
     peers: &[&'g GraphNode],
     anchors: &TunnelAnchorPoints,

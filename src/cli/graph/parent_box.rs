@@ -42,7 +42,7 @@ pub(super) fn collect_parent_devices<'g>(
     let mut parents = Vec::new();
     for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
         for node in graph.nodes_on_host(host, kind) {
-            let segments = collect_segments(graph, host, node);
+            let segments = collect_vlan_or_network_sub_boxes(graph, host, node);
             // Keep a router or a NIC only if it has segments. A NIC without segments is drawn
             // beside the host's tunnels instead.
             if kind == NodeKind::Bridge || !segments.is_empty() {
@@ -54,7 +54,7 @@ pub(super) fn collect_parent_devices<'g>(
 }
 
 /// Returns the segments of `parent` from top to bottom.
-fn collect_segments<'g>(
+fn collect_vlan_or_network_sub_boxes<'g>(
     graph: &'g NetworkGraph,
     host: &'g str,
     parent: &'g GraphNode,

@@ -73,7 +73,7 @@ fn diagnose_address_before_link(argv: &OriginalAttachArgv) -> Option<Diagnosis> 
 
     Some(Diagnosis {
         problem: format!("`{link}` is an address, but the link must come before the address"),
-        hint: argv.format_with_replacements(&[(1, third), (2, link)]),
+        hint: argv.format_command_with_replaced_args(&[(1, third), (2, link)]),
     })
 }
 
@@ -87,7 +87,7 @@ fn diagnose_several_containers(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
     }
 
     // An empty replacement removes the argument.
-    let line = argv.format_with_replacements(&[(1, third), (2, "")]);
+    let line = argv.format_command_with_replaced_args(&[(1, third), (2, "")]);
     Some(Diagnosis {
         problem: format!(
             "`{third}` is not an address: each command attaches one container to one link"
@@ -114,7 +114,7 @@ fn diagnose_separate_gateway(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
         return None;
     }
 
-    let line = argv.format_with_replacements(&[
+    let line = argv.format_command_with_replaced_args(&[
         (position - 1, &format!("{previous}@{gateway}")),
         (position, ""),
     ]);

@@ -6,7 +6,7 @@
 use super::option_guesses::OPTION_GUESSES;
 use super::placeholders::PlaceholderValues;
 use super::tool_guesses::TOOL_GUESSES;
-use super::typed_line::{TypedLine, are_safe_to_repeat};
+use super::typed_line::{TypedLine, are_words_safe_to_echo_in_hint};
 
 /// Stands in `Guess::words` for a command line that lacks a required argument.
 pub(super) const MISSING_ARGUMENT: &str = "<missing>";
@@ -31,10 +31,11 @@ impl Guess {
     /// of them fit: a pasted command that lacks `--vlan` or `--dry-run` could do harm.
     pub fn format_tips(&self, line: &TypedLine<'_>, word: &str) -> Vec<String> {
         let operands = line.operands.trim_prefix(Vec::from_iter(word.split(',')).as_slice());
-        let has_other_unknown_option = !line.unknown_options.iter().all(|name| self.has_word(name));
-        let values = if are_safe_to_repeat(&line.words)
+        let has_other_unknown_option =
+            !line.unknown_options.iter().all(|name| self.matches_mistyped_word(name));
+        let values = if are_words_safe_to_echo_in_hint(&line.words)
             && !has_other_unknown_option
-            && (line.known_options.is_empty() || self.has_room_for_options())
+            && (line.known_options.is_empty() || self.all_tips_have_options_placeholder())
         {
             PlaceholderValues::assign(self.placeholders, operands, &line.known_options)
         } else {
@@ -44,24 +45,26 @@ impl Guess {
         let omits_options =
             values.is_none() && (has_other_unknown_option || !line.known_options.is_empty());
         let values = values.unwrap_or_else(PlaceholderValues::none);
-        let mut tips: Vec<_> = self.tips.iter().map(|tip| values.fill_into(tip)).collect();
+        let mut tips: Vec<_> =
+            self.tips.iter().map(|tip| values.substitute_into_template(tip)).collect();
         if omits_options && tips.iter().any(|tip| tip.contains("`netpipe ")) {
             tips.push("add the other options that you have typed".into());
         }
         tips
     }
 
-    fn has_word(&self, word: &str) -> bool {
+    fn matches_mistyped_word(&self, word: &str) -> bool {
         self.words.split(' ').any(|known| known == word)
     }
 
-    fn has_room_for_options(&self) -> bool {
+    fn all_tips_have_options_placeholder(&self) -> bool {
         self.tips.iter().all(|tip| tip.contains("{OPTIONS}"))
     }
 }
 
-pub(super) fn find_guess(command: &str, word: &str) -> Option<&'static Guess> {
-    all_guesses().find(|guess| guess.commands.contains(&command) && guess.has_word(word))
+pub(super) fn find_guess_for_unknown_word(command: &str, word: &str) -> Option<&'static Guess> {
+    all_guesses()
+        .find(|guess| guess.commands.contains(&command) && guess.matches_mistyped_word(word))
 }
 
 pub(super) fn all_guesses() -> impl Iterator<Item = &'static Guess> {

@@ -34,7 +34,7 @@ pub(super) fn diagnose_missing_prefix(argv: &OriginalAttachArgv) -> Option<Diagn
         problem: format!("`{ip}` has no prefix length"),
         hint: format!(
             "its subnet is a /{length}: {}",
-            argv.format_with_replacements(&replacements)
+            argv.format_command_with_replaced_args(&replacements)
         ),
     })
 }

@@ -37,9 +37,12 @@ use super::attach_argv;
 use attach_mistakes::{Diagnosis, diagnose_attach_args};
 use missing_prefix::diagnose_missing_prefix;
 use netpipe_base::command;
-use similar_names::format_intended_names;
-use typed_line::{TypedLine, are_safe_to_repeat};
-use word_order::{swap_verb_and_group, tip_for_early_option, tips_for_omitted_group};
+use similar_names::format_closest_name_suggestions;
+use typed_line::{TypedLine, are_words_safe_to_echo_in_hint};
+use word_order::{
+    suggest_noun_before_verb_order, tip_for_option_before_subcommand,
+    tips_for_omitted_parent_command,
+};
 
 /// A longer list of options would be harder to read than the help.
 const MAX_LISTED_OPTIONS: usize = 20;
@@ -120,17 +123,17 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
         return vec!["`netpipe --help` lists the commands and the topics".into()];
     }
     let is_top_level = line.path.is_empty();
-    if is_top_level && let Some(corrected) = swap_verb_and_group(root, &line.words) {
+    if is_top_level && let Some(corrected) = suggest_noun_before_verb_order(root, &line.words) {
         return vec![format!("write `{corrected}`")];
     }
     let phrase = line.operands.get(1).map(|next| format!("{word},{next}"));
     for words in phrase.as_deref().into_iter().chain([word]) {
-        if let Some(guess) = guesses::find_guess(&line.path, words) {
+        if let Some(guess) = guesses::find_guess_for_unknown_word(&line.path, words) {
             return guess.format_tips(line, words);
         }
     }
 
-    let tips = tips_for_omitted_group(root, &line.words);
+    let tips = tips_for_omitted_parent_command(root, &line.words);
     if is_top_level && !tips.is_empty() {
         return tips;
     }
@@ -139,17 +142,19 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
         let commands = line.command.get_subcommands();
         commands.filter(|command| !command.is_hide_set() && command.get_name() != "help")
     };
-    if let Some(name) = format_intended_names(word, "", subcommands().map(Command::get_name)) {
+    if let Some(name) =
+        format_closest_name_suggestions(word, "", subcommands().map(Command::get_name))
+    {
         return vec![format!("a similar subcommand exists: {name}")];
     }
     let tips = pipework_syntax::tips_for_pipework_syntax(&line.words);
-    if is_top_level && !tips.is_empty() && are_safe_to_repeat(&line.words) {
+    if is_top_level && !tips.is_empty() && are_words_safe_to_echo_in_hint(&line.words) {
         return tips;
     }
     if is_top_level {
         return vec!["`netpipe help commands` lists all commands".into()];
     }
-    if let Some(guess) = guesses::find_guess(&line.path, guesses::OTHER_WORD) {
+    if let Some(guess) = guesses::find_guess_for_unknown_word(&line.path, guesses::OTHER_WORD) {
         return guess.format_tips(line, guesses::OTHER_WORD);
     }
     let names: Vec<_> = subcommands().map(Command::get_name).collect();
@@ -157,26 +162,26 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
 }
 
 fn tips_for_unknown_argument(root: &Command, line: &TypedLine<'_>, word: &str) -> Vec<String> {
-    if let Some(tip) = tip_for_early_option(root, &line.words, word) {
+    if let Some(tip) = tip_for_option_before_subcommand(root, &line.words, word) {
         return vec![tip];
     }
 
     let is_pipework_option = ["--wait", "--direct-phys"].contains(&word);
-    if is_pipework_option && line.path.is_empty() && are_safe_to_repeat(&line.words) {
+    if is_pipework_option && line.path.is_empty() && are_words_safe_to_echo_in_hint(&line.words) {
         return vec![format!("write `{}`", command!("netpipe pipework", ..&line.words))];
     }
 
     // A command without subcommands takes `add` in `dns add www web` for its argument, and
     // complains about the next word.
     for suspect in [word].iter().chain(line.operands.first()) {
-        if let Some(guess) = guesses::find_guess(&line.path, suspect) {
+        if let Some(guess) = guesses::find_guess_for_unknown_word(&line.path, suspect) {
             return guess.format_tips(line, suspect);
         }
     }
 
     let options = || line.command.get_arguments();
     let similar_option = word.strip_prefix("--").and_then(|name| {
-        format_intended_names(name, "--", options().filter_map(clap::Arg::get_long))
+        format_closest_name_suggestions(name, "--", options().filter_map(clap::Arg::get_long))
     });
     if let Some(name) = similar_option {
         return vec![format!("a similar argument exists: {name}")];
@@ -201,7 +206,7 @@ fn tips_for_missing_argument(line: &TypedLine<'_>) -> Vec<String> {
         return vec![format!("to see all: `{list}`")];
     }
 
-    match guesses::find_guess(&line.path, guesses::MISSING_ARGUMENT) {
+    match guesses::find_guess_for_unknown_word(&line.path, guesses::MISSING_ARGUMENT) {
         Some(guess) => guess.format_tips(line, guesses::MISSING_ARGUMENT),
         None => Vec::from_iter(tip_with_first_example(line.command)),
     }

@@ -9,7 +9,9 @@ use netpipe_spec::pipework::{self, PipeworkAction};
 pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
     // pipework takes the link first and netpipe the container, so a name that looks like a link
     // tells which order the user had in mind.
-    let is_link = |name: &str| matches!(WordForm::of_word(name), WordForm::Bridge | WordForm::Nic);
+    let is_link = |name: &str| {
+        matches!(WordForm::classify_typed_word(name), WordForm::Bridge | WordForm::Nic)
+    };
     match words {
         // The arguments are in netpipe's order, and only the word `attach` is missing.
         &[target, link, address]

@@ -33,7 +33,7 @@ pub(super) enum WordForm {
 }
 
 impl WordForm {
-    pub fn of_word(word: &str) -> Self {
+    pub fn classify_typed_word(word: &str) -> Self {
         let address = word.split(['/', '@']).next().unwrap_or(word);
         let is_numbered = |prefix: &&str| {
             let rest = word.strip_prefix(prefix);
@@ -91,7 +91,7 @@ impl PlaceholderValues {
         let mut unused = operands.to_vec();
         let mut values = vec![(OPTIONS, quote_words(options))];
         for &placeholder in placeholders {
-            let fits = |word: &&str| WordForm::of_word(word).fits(placeholder);
+            let fits = |word: &&str| WordForm::classify_typed_word(word).fits(placeholder);
             let Some(index) = unused.iter().position(fits) else {
                 continue;
             };
@@ -105,7 +105,7 @@ impl PlaceholderValues {
         unused.is_empty().then_some(Self(values))
     }
 
-    pub fn fill_into(&self, template: &str) -> String {
+    pub fn substitute_into_template(&self, template: &str) -> String {
         let mut text = String::new();
         // Between the braces, the pieces alternate between plain text and placeholders.
         for (index, piece) in template.split(['{', '}']).enumerate() {

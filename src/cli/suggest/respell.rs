@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use clap::Command;
 use ipnetwork::IpNetwork;
 
-use super::typed_line::{TypedLine, are_safe_to_repeat, find_option};
+use super::typed_line::{TypedLine, are_words_safe_to_echo_in_hint, find_option};
 use netpipe_base::command;
 use netpipe_spec::{Mac, TunnelKind};
 
@@ -140,7 +140,10 @@ pub(super) fn correct_shaping_value(args: &[OsString]) -> Option<String> {
         return None;
     };
     let (target, value) = (target.to_str()?, value.to_str()?);
-    if verb != "shape" || target.starts_with('-') || !are_safe_to_repeat(&[target, value]) {
+    if verb != "shape"
+        || target.starts_with('-')
+        || !are_words_safe_to_echo_in_hint(&[target, value])
+    {
         return None;
     }
     Some(command!("netpipe shape", target, ..name_shaping_value(value)?).into())
@@ -151,7 +154,8 @@ pub(super) fn respell_line(root: &Command, line: &TypedLine<'_>) -> Option<Strin
     let syntax =
         FOREIGN_SYNTAXES.iter().find(|syntax| syntax.commands.contains(&line.path.as_str()))?;
     let (path, typed) = line.words.split_at_checked(line.path.split(' ').count())?;
-    if path.iter().any(|word| word.starts_with('-')) || !are_safe_to_repeat(&line.words) {
+    if path.iter().any(|word| word.starts_with('-')) || !are_words_safe_to_echo_in_hint(&line.words)
+    {
         return None;
     }
 

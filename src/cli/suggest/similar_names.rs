@@ -7,7 +7,7 @@ const NEGATING_PREFIXES: [&str; 4] = ["no-", "un", "de", "dis"];
 
 /// Returns the names that are closest to `word`, if they differ by a typing error, or else the only
 /// name that starts with `word`. The names are quoted and joined; `None` means that there is none.
-pub(super) fn format_intended_names<'n>(
+pub(super) fn format_closest_name_suggestions<'n>(
     word: &str,
     prefix: &str,
     names: impl Iterator<Item = &'n str>,
@@ -16,8 +16,9 @@ pub(super) fn format_intended_names<'n>(
     if word.len() <= 2 {
         return None;
     }
-    let names: Vec<_> =
-        names.filter(|name| !is_opposite(word, name) && !is_opposite(name, word)).collect();
+    let names: Vec<_> = names
+        .filter(|name| !is_negated_form_of_name(word, name) && !is_negated_form_of_name(name, word))
+        .collect();
 
     let intended: Vec<_> = if let Some(closest) = find_similar_name(word, names.iter().copied()) {
         let distance = strsim::osa_distance(word, closest);
@@ -39,6 +40,6 @@ pub(super) fn format_intended_names<'n>(
     Some(quoted.join(" or "))
 }
 
-fn is_opposite(negated: &str, name: &str) -> bool {
+fn is_negated_form_of_name(negated: &str, name: &str) -> bool {
     NEGATING_PREFIXES.iter().any(|prefix| negated.strip_prefix(prefix) == Some(name))
 }

@@ -90,6 +90,6 @@ pub(super) fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Ar
 }
 
 /// Returns false if a word has control characters, is very long, or may be a secret.
-pub(super) fn are_safe_to_repeat(words: &[&str]) -> bool {
+pub(super) fn are_words_safe_to_echo_in_hint(words: &[&str]) -> bool {
     words.iter().all(|word| !may_reveal_secret(word) && escape_and_truncate(word) == *word)
 }

@@ -6,7 +6,7 @@ use clap::Command;
 
 use super::build_full_command;
 use super::placeholders::WordForm;
-use super::typed_line::are_safe_to_repeat;
+use super::typed_line::are_words_safe_to_echo_in_hint;
 use netpipe_base::command;
 use netpipe_spec::escape_and_truncate;
 
@@ -24,16 +24,16 @@ pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
         GROUPS.iter().any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
     let words: Vec<&str> = args[1..].iter().map(|arg| arg.to_str()).collect::<Option<_>>()?;
     let corrected = if VERBS.contains(&command) && is_group {
-        swap_verb_and_group(&build_full_command(), &words)?
+        suggest_noun_before_verb_order(&build_full_command(), &words)?
     } else {
-        put_container_first(&words)?
+        suggest_container_before_verb_order(&words)?
     };
     Some(format!("did you mean `{corrected}`?"))
 }
 
 /// Corrects `add network shop` to `netpipe network add shop`, and `list networks` or `networks` to
 /// `netpipe network list`.
-pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<String> {
+pub(super) fn suggest_noun_before_verb_order(root: &Command, words: &[&str]) -> Option<String> {
     let (verb, noun, rest) = match words {
         [noun] => ("list", *noun, &[][..]),
         ["show" | "get", noun] => ("list", *noun, &[][..]),
@@ -49,14 +49,14 @@ pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<Stri
 }
 
 /// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
-fn put_container_first(words: &[&str]) -> Option<String> {
+fn suggest_container_before_verb_order(words: &[&str]) -> Option<String> {
     const IPROUTE_VERBS: [&str; 10] =
         ["add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush"];
     const IPROUTE_KEYWORDS: &str = "default from to table dev iif oif fwmark not pref priority \
         blackhole prohibit throw unreachable";
     let is_container = |word: &str| {
         word.starts_with(char::is_alphabetic)
-            && WordForm::of_word(word) != WordForm::Address
+            && WordForm::classify_typed_word(word) != WordForm::Address
             && !IPROUTE_KEYWORDS.split(' ').any(|keyword| keyword == word)
     };
 
@@ -78,7 +78,7 @@ fn put_container_first(words: &[&str]) -> Option<String> {
 }
 
 /// Corrects `join TOKEN` to `netpipe fabric join …`, for each group with such a subcommand.
-pub(super) fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<String> {
+pub(super) fn tips_for_omitted_parent_command(root: &Command, words: &[&str]) -> Vec<String> {
     // Only Compose runs the subcommands of `compose`.
     const IGNORED_GROUPS: [&str; 2] = ["compose", "help"];
     let Some((verb, rest)) = words.split_first() else {
@@ -94,7 +94,11 @@ pub(super) fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<Stri
 }
 
 /// Returns a tip if `option` belongs to a subcommand that is typed after it, as in `--all-hosts ls`.
-pub(super) fn tip_for_early_option(root: &Command, words: &[&str], option: &str) -> Option<String> {
+pub(super) fn tip_for_option_before_subcommand(
+    root: &Command,
+    words: &[&str],
+    option: &str,
+) -> Option<String> {
     let name = option.strip_prefix("--")?;
     let mut command = root;
     let mut path = vec!["netpipe"];
@@ -117,7 +121,9 @@ fn format_command(start: &[&str], rest: &[&str]) -> String {
         _ => "TARGET",
     });
     let command = command!("netpipe", ..shown_words);
-    if rest.is_empty() || (are_safe_to_repeat(start) && are_safe_to_repeat(rest)) {
+    if rest.is_empty()
+        || (are_words_safe_to_echo_in_hint(start) && are_words_safe_to_echo_in_hint(rest))
+    {
         command.words(rest).into()
     } else {
         command.literal("…").into()

@@ -14,7 +14,9 @@ use super::screen_state::{
     total_traffic_rate,
 };
 use netpipe_observe::service::ServiceView;
-use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
+use netpipe_observe::stats::{
+    ContainerResourceUsage, ContainerStats, HostResourceUsage, InterfaceStats,
+};
 use netpipe_spec::shorten_names;
 
 /// The number of lines that `format_host_summary` returns.
@@ -50,7 +52,7 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     }
 }
 
-fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'static>> {
+fn format_host_summary(host: &HostResourceUsage, warning: Option<&str>) -> Vec<Text<'static>> {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [load_1, load_5, load_15] = host.load;

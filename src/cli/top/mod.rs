@@ -61,7 +61,7 @@ impl RunCommand for TopCommand {
             return Err(error.with_hint("in a script, use: netpipe stats --watch --json"));
         }
 
-        let sampler = StatsSampler::with_inventory_cache(ctx)?;
+        let sampler = StatsSampler::new_sampler_with_inventory_cache(ctx)?;
         let mut terminal =
             ratatui::try_init().or_fail_with(|| "cannot draw on this terminal".into())?;
         std::thread::spawn(exit_on_terminal_hangup);
@@ -77,7 +77,7 @@ impl RunCommand for TopCommand {
         for warning in seen_warnings {
             ctx.warn(warning);
         }
-        out.set_status_if_interrupted(outcome)
+        out.convert_interrupt_to_exit_status(outcome)
     }
 }
 
@@ -99,11 +99,13 @@ fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
     std::thread::spawn(move || {
         loop {
             let mut problems =
-                HealthReport::collect_confirmed_findings(&settings, HealthCheckScope::Full);
+                HealthReport::run_checks_for_persistent_findings(&settings, HealthCheckScope::Full);
             problems.retain(|finding| finding.is_problem());
             let count = format_count_with_noun(problems.len(), "problem");
             let _ = sender.send(match problems.first() {
-                Some(first) => format!("status: {count}: {}", first.detail_with_remote_host(&host)),
+                Some(first) => {
+                    format!("status: {count}: {}", first.detail_prefixed_with_remote_host(&host))
+                }
                 None => "status: no problems".into(),
             });
             std::thread::sleep(HEALTH_CHECK_INTERVAL);
@@ -130,7 +132,7 @@ impl TopCommand {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             // Detailed statistics are collected for the containers that are on the screen or could
             // scroll into view, unless the sort order needs them for all.
-            sampler.set_detailed_containers(screen.containers_near_selection(height));
+            sampler.limit_full_sampling_to_containers(screen.containers_near_selection(height));
             screen.update_stats(sampler.sample()?);
             if let Some(health) = health_receiver.try_iter().last() {
                 screen.health = Some(health);

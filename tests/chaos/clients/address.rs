@@ -41,7 +41,8 @@ pub fn run(stage: &Arc<SharedRunState>, client: usize) {
             until: None,
             freed: false,
         };
-        let taken = Registry::new(&store, "chaos").add_reservation(&network, ip, Some(&claim.note));
+        let taken =
+            Registry::new(&store, "chaos").reserve_address_if_free(&network, ip, Some(&claim.note));
         claim.refused = matches!(taken, Ok(false));
         if matches!(taken, Ok(true)) {
             claim.from = Some(stage.now());
@@ -60,7 +61,7 @@ pub fn run(stage: &Arc<SharedRunState>, client: usize) {
 fn open(stage: &SharedRunState, access: &KvClientConfig) -> Option<EtcdKv> {
     while !stage.is_over() {
         if let Ok(store) = EtcdKv::open(access) {
-            return Some(store.with_marker_key(MARK));
+            return Some(store.with_txn_commit_marker_key(MARK));
         }
     }
     None

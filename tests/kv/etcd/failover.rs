@@ -29,7 +29,7 @@ fn increment(kv: &EtcdKv) {
 fn open(cluster: &Cluster, patience: Duration) -> EtcdKv {
     let mut access = KvClientConfig::parse_endpoints(&cluster.urls()).unwrap();
     access.request_timeout = patience;
-    EtcdKv::open(&access).unwrap().with_marker_key("mark")
+    EtcdKv::open(&access).unwrap().with_txn_commit_marker_key("mark")
 }
 
 /// The index of the leader.

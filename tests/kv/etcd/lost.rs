@@ -36,7 +36,7 @@ impl Scene {
     /// A connected client that writes through the proxy.
     fn writer(&self) -> EtcdKv {
         let kv = open(&format!("http://{}", self.proxy.address));
-        let kv = kv.with_key_prefix("p/").with_marker_key("mark");
+        let kv = kv.with_key_prefix("p/").with_txn_commit_marker_key("mark");
         kv.get(b"any").unwrap();
         kv
     }
@@ -92,7 +92,9 @@ fn start(kv: EtcdKv, txn: Txn) -> JoinHandle<KvResult<TxnResponse>> {
 }
 
 fn swap() -> Txn {
-    Txn::when([Compare::key_missing("a")]).then([Op::put("a", "mine")]).otherwise([Op::get("a")])
+    Txn::when([Compare::key_missing_txn_guard("a")])
+        .then([Op::put("a", "mine")])
+        .otherwise([Op::get("a")])
 }
 
 #[test]

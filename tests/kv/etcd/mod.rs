@@ -103,7 +103,7 @@ fn prefixes_keep_keys_apart() {
     std::assert_matches!(one.put(b"", b"").unwrap_err(), KvError::EmptyKey);
     let lease = one.lease_grant(60, 0).unwrap().id;
     let put = |kv: &EtcdKv| {
-        let put = netpipe_store::Op::put_leased("/l", "", lease);
+        let put = netpipe_store::Op::put_op_with_lease("/l", "", lease);
         kv.txn(&netpipe_store::Txn::unconditional([put])).unwrap();
     };
     put(&one);

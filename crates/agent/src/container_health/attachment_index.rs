@@ -71,7 +71,11 @@ impl AttachmentsByContainerId {
         Some(lock_ignoring_poison(&self.0).get(id)?.first()?.target.to_string())
     }
 
-    pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
+    pub(super) fn find_attachments_of_container(
+        &self,
+        ctx: &Context,
+        id: &str,
+    ) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
         let owners = lock_ignoring_poison(&self.0).get(id).cloned().unwrap_or_default();
         let read = |owner| {

@@ -27,7 +27,7 @@ const ANY_CONTAINER_ID: &str = "";
 
 impl HealthTracker {
     /// Queries the engines for a container's health, and queues the same query for its sidecars.
-    pub(super) fn refresh_from_engine(&self, id: &str) -> Result<WorkOutcome> {
+    pub(super) fn refresh_container_health_from_engines(&self, id: &str) -> Result<WorkOutcome> {
         let attachments =
             self.find_attachments_or_untrack(&self.shared.open_read_context(None)?, id)?;
         let Some(record) = attachments.first() else {
@@ -37,18 +37,18 @@ impl HealthTracker {
         // For a sidecar, `record` belongs to its main container, so the IDs differ.
         let is_main = record.short_container_id() == Some(id);
         if is_main {
-            self.restore_recorded_sidecars(id, &attachments);
+            self.track_sidecars_listed_in_records(id, &attachments);
         }
         for sidecar in self.sidecars_of(id) {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
 
         let mut is_unknown_to_engine = false;
-        for socket in self.engines_to_ask(record) {
+        for socket in self.list_engine_sockets_to_query(record) {
             if !engine_status::is_engine_running(&socket) {
                 continue;
             }
-            let is_known = self.refresh_from_socket(socket, id, record)?;
+            let is_known = self.refresh_health_from_one_engine(socket, id, record)?;
             if is_known {
                 return Ok(WorkOutcome::Done);
             }
@@ -63,7 +63,7 @@ impl HealthTracker {
 
     /// Tracks the sidecars that the attachments of container `main` list, so that a restarted agent
     /// keeps them until their engine has responded.
-    fn restore_recorded_sidecars(&self, main: &str, attachments: &[AttachmentRecord]) {
+    fn track_sidecars_listed_in_records(&self, main: &str, attachments: &[AttachmentRecord]) {
         for listing in attachments.iter().flat_map(|attachment| &attachment.listing) {
             for (description, _) in &listing.sidecars {
                 self.add_sidecar(short_container_id(&description.id), main);
@@ -72,7 +72,7 @@ impl HealthTracker {
     }
 
     /// Returns the record's engine if it is connected, or each connected engine if it names none.
-    fn engines_to_ask(&self, record: &AttachmentRecord) -> BTreeSet<PathBuf> {
+    fn list_engine_sockets_to_query(&self, record: &AttachmentRecord) -> BTreeSet<PathBuf> {
         let mut engines = lock_ignoring_poison(&self.connected).clone();
         if let Some(record_engine) = &record.engine {
             engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
@@ -84,7 +84,7 @@ impl HealthTracker {
     /// Returns whether the engine knows `id`.
     ///
     /// `record` is an attachment of that container or of its main container.
-    fn refresh_from_socket(
+    fn refresh_health_from_one_engine(
         &self,
         socket: PathBuf,
         id: &str,
@@ -103,7 +103,7 @@ impl HealthTracker {
             self.set_podman_polling(socket, id, status.health != BackendHealth::Stopped);
         }
         let is_client = record.short_container_id() == Some(id)
-            && self.shared.discovery.is_client_attachment(record);
+            && self.shared.discovery.is_attachment_of_discovery_client(record);
         let pid = status.pid;
         let netns_cookie = status.cookie;
 
@@ -151,7 +151,7 @@ impl HealthTracker {
         }
 
         for record in &records {
-            if self.is_tracked(record)
+            if self.needs_health_or_discovery_tracking(record)
                 && let Some(id) = record.short_container_id()
             {
                 self.queue_resync_of_container(id, record);
@@ -163,7 +163,7 @@ impl HealthTracker {
     fn queue_resync_of_container(&self, id: &str, record: &AttachmentRecord) {
         // Remove an unneeded discovery entry right away, even while the container's engine is
         // unreachable.
-        let needs_listing = self.shared.discovery.needs_listing(record);
+        let needs_listing = self.shared.discovery.needs_discovery_listing(record);
         if !needs_listing && record.listing.is_some() {
             self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
         }
@@ -171,9 +171,10 @@ impl HealthTracker {
         // A discovery client may be waiting for this query: for a container's missing entry, or for
         // its own API port.
         let is_awaited = needs_listing
-            && (record.listing.is_none() || self.shared.discovery.is_client_attachment(record));
+            && (record.listing.is_none()
+                || self.shared.discovery.is_attachment_of_discovery_client(record));
         let is_only_listed = needs_listing && record.backend.is_none();
-        if !is_awaited && is_only_listed && !self.is_resync_due(id, record) {
+        if !is_awaited && is_only_listed && !self.is_container_due_for_resync(id, record) {
             return;
         }
 
@@ -188,7 +189,7 @@ impl HealthTracker {
     /// Discovery may list a thousand containers on a host, so each resync takes a sixteenth of
     /// them, by the first digit of the ID. A container whose record differs from the tracked state
     /// is always queried.
-    fn is_resync_due(&self, id: &str, record: &AttachmentRecord) -> bool {
+    fn is_container_due_for_resync(&self, id: &str, record: &AttachmentRecord) -> bool {
         let id_prefix = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
         id.starts_with(&id_prefix) || self.differs_from_tracked_state(record)
     }
@@ -241,7 +242,10 @@ impl HealthTracker {
     pub(super) fn discover_and_add_sidecars(&self, socket: &Path, id: &str) -> Result<WorkOutcome> {
         let ctx = self.shared.open_read_context(Some(socket))?;
         let has_own_attachments = !id.is_empty()
-            && !self.attachments.find_records(&ctx, short_container_id(id))?.is_empty();
+            && !self
+                .attachments
+                .find_attachments_of_container(&ctx, short_container_id(id))?
+                .is_empty();
         if has_own_attachments || !engine_status::is_engine_running(socket) {
             return Ok(WorkOutcome::Done);
         }

@@ -18,13 +18,13 @@ impl HealthTracker {
         match event {
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(change)) => {
                 let discovery = &self.shared.discovery;
-                if let Some(backend) = change.now.get_if_backend() {
-                    self.queue_query_if_record_differs(backend);
+                if let Some(backend) = change.now.attachment_if_service_backend() {
+                    self.queue_health_query_if_record_differs(backend);
                 } else if discovery.is_used()
                     && let Some(record) = change.now.get()
-                    && discovery.needs_listing(record)
+                    && discovery.needs_discovery_listing(record)
                 {
-                    self.queue_query_if_record_differs(record);
+                    self.queue_health_query_if_record_differs(record);
                 }
             }
             RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
@@ -36,20 +36,20 @@ impl HealthTracker {
 
     /// Handles an event from the engine at `socket`, without blocking.
     pub fn handle_engine_event(&self, socket: &Path, event: &EngineEvent) {
-        self.update_clients_and_sidecars(socket, event);
+        self.update_discovery_clients_and_sidecars(socket, event);
         self.update_tracked_health(socket, event);
     }
 
     /// Forgets a removed container as a discovery client and as a sidecar. Has a started container
     /// checked for service labels, and for being a sidecar.
-    fn update_clients_and_sidecars(&self, socket: &Path, event: &EngineEvent) {
+    fn update_discovery_clients_and_sidecars(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
                 self.shared.discovery.remove_client(id);
                 self.remove_sidecar(short_container_id(id));
             }
             EngineEvent::Started { id, .. } => {
-                self.shared.memory.services.add_candidate_container(socket, id);
+                self.shared.memory.services.include_container_in_next_scan(socket, id);
                 self.queue_sidecar_search(socket, id);
             }
             _ => {}
@@ -125,7 +125,7 @@ impl HealthTracker {
     ///
     /// Another process may have written the record, and may know of a container start whose event
     /// has not arrived yet.
-    fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
+    fn queue_health_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self.differs_from_tracked_state(record)
         {

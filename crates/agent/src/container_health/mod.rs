@@ -162,7 +162,7 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
     fn report_health_change(&self, job: HealthJob, (): (), change: WorkHealthChange) {
         let problem = match change {
             WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason) => {
-                self.describe_failure(&job, &reason)
+                self.build_report_for_failed_job(&job, &reason)
             }
             _ => None,
         };
@@ -175,7 +175,11 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
 impl HealthTracker {
     /// Builds the problem report for a failed job, or returns `None` if such a failure is not
     /// reported.
-    fn describe_failure(&self, job: &HealthJob, reason: &str) -> Option<UnrepairedProblemReport> {
+    fn build_report_for_failed_job(
+        &self,
+        job: &HealthJob,
+        reason: &str,
+    ) -> Option<UnrepairedProblemReport> {
         let (name, detail) = match job {
             HealthJob::Write(id) | HealthJob::Ask(id) => {
                 let name = self.attachments.container_name(id).unwrap_or_else(|| id.clone());
@@ -204,7 +208,7 @@ impl HealthTracker {
         let outcome = match job {
             HealthJob::Write(id) => self.write_health_to_records(id),
             HealthJob::Route => self.apply_backends_to_routers(),
-            HealthJob::Ask(id) => self.refresh_from_engine(id),
+            HealthJob::Ask(id) => self.refresh_container_health_from_engines(id),
             HealthJob::Review => self.queue_periodic_resync(),
             HealthJob::Sidecars(socket, id) => self.discover_and_add_sidecars(socket, id),
             HealthJob::Poll(socket) => Ok(self.poll_podman_for_stopping(socket)),
@@ -240,8 +244,8 @@ impl HealthTracker {
 
     /// Returns whether the tracker maintains this record: it has a health state, or needs an entry
     /// for the discovery API.
-    fn is_tracked(&self, record: &AttachmentRecord) -> bool {
-        record.tracked_health().is_some() || self.shared.discovery.needs_listing(record)
+    fn needs_health_or_discovery_tracking(&self, record: &AttachmentRecord) -> bool {
+        record.tracked_health().is_some() || self.shared.discovery.needs_discovery_listing(record)
     }
 
     /// Returns the tracked attachments of a container, or of its main container if it is a sidecar.
@@ -252,8 +256,9 @@ impl HealthTracker {
         id: &str,
     ) -> Result<Vec<AttachmentRecord>> {
         let main = lock_ignoring_poison(&self.main_by_sidecar).get(id).cloned();
-        let mut attachments = self.attachments.find_records(ctx, main.as_deref().unwrap_or(id))?;
-        attachments.retain(|record| self.is_tracked(record));
+        let mut attachments =
+            self.attachments.find_attachments_of_container(ctx, main.as_deref().unwrap_or(id))?;
+        attachments.retain(|record| self.needs_health_or_discovery_tracking(record));
 
         if attachments.is_empty() {
             lock_ignoring_poison(&self.containers).remove(id);

@@ -21,7 +21,7 @@ impl HealthTracker {
         let reader = self.shared.open_read_context(None)?;
         let mut outcome = WorkOutcome::Done;
         for record in self.find_attachments_or_untrack(&reader, id)? {
-            let updated = self.record_with_current_health(&record, reader.boot_id()?);
+            let updated = self.copy_record_with_current_health(&record, reader.boot_id()?);
             // Skip an unchanged record. If the record looks unchanged only because the cache lacks
             // an earlier write, that write triggers an engine query when it reaches the cache.
             // `updated` is also `None` while too little is known about the container.
@@ -35,7 +35,7 @@ impl HealthTracker {
             // above.
             let written =
                 record_update::update_attachment_record_only(&ctx, &record.owner, |stored| {
-                    if let Some(updated) = self.record_with_current_health(stored, boot_id) {
+                    if let Some(updated) = self.copy_record_with_current_health(stored, boot_id) {
                         warn_if_too_large_for_discovery(&ctx, stored, &updated);
                         *stored = updated;
                     }
@@ -49,7 +49,7 @@ impl HealthTracker {
                 lock_ignoring_poison(&self.unrouted).push(stored.clone());
                 self.enqueue(HealthJob::Route, Duration::ZERO);
             }
-            if self.shared.flush_context(&ctx, written)?.is_none() {
+            if self.shared.refresh_local_copy_and_log_warnings(&ctx, written)?.is_none() {
                 // Try again shortly, because the record has just been renamed or removed.
                 outcome = WorkOutcome::Again(EVENT_COALESCE_DELAY);
             }
@@ -68,25 +68,25 @@ impl HealthTracker {
         let ctx = self.shared.open_write_context(None)?;
         let records = std::mem::take(&mut *lock_ignoring_poison(&self.unrouted));
         let result = converge(&ctx, ConvergeScope::Backends(&Vec::from_iter(&records)));
-        self.shared.flush_context(&ctx, result).map(|_| WorkOutcome::Done)
+        self.shared.refresh_local_copy_and_log_warnings(&ctx, result).map(|_| WorkOutcome::Done)
     }
 
     pub(super) fn differs_from_tracked_state(&self, record: &AttachmentRecord) -> bool {
-        let current = self.record_with_current_health(record, &record.boot_id);
+        let current = self.copy_record_with_current_health(record, &record.boot_id);
         current.as_ref() != Some(record)
     }
 
     /// Returns `record` updated with its container's current health and discovery listing, or
     /// `None` if too little is known.
-    fn record_with_current_health(
+    fn copy_record_with_current_health(
         &self,
         record: &AttachmentRecord,
         boot_id: &str,
     ) -> Option<AttachmentRecord> {
         let discovery = &self.shared.discovery;
         let mut updated = record.clone();
-        let needs_listing = discovery.needs_listing(record);
-        let is_client = discovery.is_client_attachment(record);
+        let needs_listing = discovery.needs_discovery_listing(record);
+        let is_client = discovery.is_attachment_of_discovery_client(record);
         if !needs_listing && record.backend.is_none() {
             updated.listing = None;
             return Some(updated);
@@ -115,7 +115,7 @@ impl HealthTracker {
             container,
             health,
             uses_discovery: is_client,
-            sidecars: sidecars::current_descriptions_and_health(
+            sidecars: sidecars::list_sidecar_descriptions_and_health(
                 &sidecar_ids,
                 &containers,
                 record.listing.as_ref(),

@@ -18,7 +18,7 @@ const MAX_SIDECARS_PER_LISTING: usize = 12;
 ///
 /// They come from what the engine has reported. Until it has, they come from `recorded`, the main
 /// container's stored listing.
-pub(super) fn current_descriptions_and_health(
+pub(super) fn list_sidecar_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,
     recorded: Option<&ContainerDiscoveryRecord>,
@@ -28,8 +28,9 @@ pub(super) fn current_descriptions_and_health(
         let previous = recorded.and_then(|listing| {
             listing.sidecars.iter().find(|(description, _)| description.id.starts_with(id))
         });
-        let reported =
-            states.get(id).and_then(|state| describe_from_state(state, previous, &is_in_netns));
+        let reported = states
+            .get(id)
+            .and_then(|state| describe_sidecar_from_tracked_state(state, previous, &is_in_netns));
         reported.or_else(|| previous.cloned())
     });
 
@@ -41,7 +42,7 @@ pub(super) fn current_descriptions_and_health(
 
 /// Returns a sidecar's description and health from its tracked `state`, filling gaps from the
 /// `previous` recorded values. Returns `None` if too little is known.
-fn describe_from_state(
+fn describe_sidecar_from_tracked_state(
     state: &ContainerHealthState,
     previous: Option<&(Arc<ContainerDescription>, BackendHealth)>,
     is_in_netns: impl Fn(u64) -> bool,

@@ -32,7 +32,7 @@ pub(super) struct ContainerHealthState {
 impl ContainerHealthState {
     pub fn mark_started(&mut self) {
         self.reset();
-        self.signals = SentSignals::empty_since_start();
+        self.signals = SentSignals::known_to_be_empty();
     }
 
     pub fn mark_stopped(&mut self) {
@@ -55,7 +55,7 @@ impl ContainerHealthState {
             ContainerHealthEvent::Unclear => return true,
             ContainerHealthEvent::Signal(number) => self.signals.add(number),
             ContainerHealthEvent::Paused => self.reported = Some(BackendHealth::Paused),
-            ContainerHealthEvent::Checked(result) => self.apply_check_result(result),
+            ContainerHealthEvent::Checked(result) => self.apply_health_check_result(result),
         }
 
         self.event_count += 1;
@@ -64,7 +64,7 @@ impl ContainerHealthState {
 
     /// Applies the result of a health check, unless the container is paused, stopping or stopped.
     /// While the health is still unknown, only a failed check is applied.
-    fn apply_check_result(&mut self, result: BackendHealth) {
+    fn apply_health_check_result(&mut self, result: BackendHealth) {
         use BackendHealth::{Healthy, Starting, Unhealthy};
         let takes_effect = match self.reported {
             Some(reported) => matches!(reported, Starting | Healthy | Unhealthy),
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn recorded_health_wins_if_signal_events_may_be_lost() {
         let lost = SentSignals::default();
-        let started = SentSignals::empty_since_start();
+        let started = SentSignals::known_to_be_empty();
         let mut signalled = lost.clone();
         signalled.add(libc::SIGQUIT);
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::view::{
-    DiscoveredContainer, DiscoveredLink, DiscoveryClientView, HostContainerKey, TenantNetworkKey,
+    DiscoveredContainer, DiscoveredNetworkEndpoint, DiscoveryClientView, HostContainerKey,
+    TenantNetworkKey,
 };
 use crate::inbox::REMOVED_CONTAINER_GRACE;
 use netpipe_containers::runc_init::SHORT_ID_LEN;
@@ -28,7 +29,7 @@ pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 /// An attachment whose record describes its container for the discovery API.
 #[derive(Debug)]
 struct ListingEntry {
-    link: Arc<DiscoveredLink>,
+    link: Arc<DiscoveredNetworkEndpoint>,
     listing: ContainerDiscoveryRecord,
     /// Whether the attachment can take connections, according to its record.
     is_ready: bool,
@@ -79,7 +80,7 @@ enum ClientPresence {
 impl ClientPresence {
     /// Returns when the grace period after the network's last discovery client ends, or `None`
     /// while the network has a client.
-    fn grace_end(self) -> Option<Instant> {
+    fn grace_period_end_time(self) -> Option<Instant> {
         match self {
             Self::Present => None,
             Self::LeftAt(left_at) => Some(left_at + REMOVED_CONTAINER_GRACE),
@@ -88,8 +89,8 @@ impl ClientPresence {
 
     /// Returns whether the network counts as having a client at `now`, which includes the grace
     /// period after the last client has left.
-    fn counts_at(self, now: Instant) -> bool {
-        self.grace_end().is_none_or(|end| now < end)
+    fn has_client_or_is_in_grace_period(self, now: Instant) -> bool {
+        self.grace_period_end_time().is_none_or(|end| now < end)
     }
 }
 
@@ -139,18 +140,18 @@ impl ContainerDiscoveryIndex {
 
     /// Returns whether an attachment's network has a discovery client. A client that left within
     /// the grace period still counts, because it may be a proxy that is being replaced.
-    pub fn network_has_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
+    pub fn network_has_discovery_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
         attachment_tenant_network_key(record)
             .and_then(|network| self.client_networks.get(&network))
-            .is_some_and(|presence| presence.counts_at(now))
+            .is_some_and(|presence| presence.has_client_or_is_in_grace_period(now))
     }
 
     /// Returns the time until the next grace period ends for a network that has lost its last
     /// client.
-    pub fn time_until_network_expiry(&self, now: Instant) -> Option<Duration> {
+    pub fn time_until_next_grace_period_ends(&self, now: Instant) -> Option<Duration> {
         self.client_networks
             .values()
-            .filter_map(|presence| presence.grace_end()?.checked_duration_since(now))
+            .filter_map(|presence| presence.grace_period_end_time()?.checked_duration_since(now))
             .min()
     }
 
@@ -212,13 +213,17 @@ impl ContainerDiscoveryIndex {
         }
 
         self.rebuild_client_views();
-        self.find_awaited_listings(stored_pairs);
+        self.mark_containers_awaited_by_new_clients(stored_pairs);
         self.needs_load = false;
     }
 
     /// For each new discovery client, finds the attachments in its networks whose hosts have not
     /// described the container yet. The client's requests wait for those descriptions.
-    fn find_awaited_listings<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
+    fn mark_containers_awaited_by_new_clients<
+        'k,
+        V: AsRef<[u8]>,
+        I: Iterator<Item = (&'k [u8], V)>,
+    >(
         &mut self,
         stored_pairs: impl Fn() -> I,
     ) {
@@ -231,7 +236,8 @@ impl ContainerDiscoveryIndex {
                 let decoded =
                     filters.iter().find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
                 let Some(record) = decoded else { continue };
-                let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
+                let needs_listing =
+                    record.is_engine_container_in_network() && !record.is_unfinished();
                 if needs_listing && !self.by_key.contains_key(key) {
                     awaited.insert(key.to_vec(), record.owner.host);
                 }
@@ -310,7 +316,7 @@ impl ContainerDiscoveryIndex {
         let network_name = record.network.as_ref()?.as_str();
         let engine_network = record.engine_network.as_ref();
         let name = engine_network.and_then(|membership| membership.engine_and_name());
-        let link = DiscoveredLink {
+        let link = DiscoveredNetworkEndpoint {
             name: name.map_or(network_name, |(_, name)| name).to_owned(),
             network,
             is_internal: engine_network.is_some_and(|membership| membership.internal),
@@ -378,13 +384,13 @@ impl ContainerDiscoveryIndex {
             view.client = build_visible_container(view, &id, entries.into_iter()).map(Arc::new);
         }
 
-        self.update_client_networks(client_networks);
+        self.set_networks_with_discovery_clients(client_networks);
         self.refresh_all_views();
     }
 
     /// Records that exactly the `current` networks have a client. A network that has just lost its
     /// last client starts its grace period.
-    fn update_client_networks(&mut self, current: BTreeSet<TenantNetworkKey>) {
+    fn set_networks_with_discovery_clients(&mut self, current: BTreeSet<TenantNetworkKey>) {
         let now = Instant::now();
         for (network, presence) in &mut self.client_networks {
             if matches!(presence, ClientPresence::Present) && !current.contains(network) {
@@ -392,7 +398,7 @@ impl ContainerDiscoveryIndex {
                 self.needs_review = true;
             }
         }
-        self.client_networks.retain(|_, presence| presence.counts_at(now));
+        self.client_networks.retain(|_, presence| presence.has_client_or_is_in_grace_period(now));
 
         for network in current {
             let is_new = self.client_networks.insert(network, ClientPresence::Present).is_none();
@@ -424,7 +430,7 @@ impl ContainerDiscoveryIndex {
     }
 
     fn refresh_container_in_views(&mut self, key: &HostContainerKey) {
-        let sidecar_ids = self.update_sidecars(key);
+        let sidecar_ids = self.update_sidecar_ids_of_container(key);
         let entries =
             Vec::from_iter(self.containers.get(key).into_iter().flat_map(BTreeMap::values));
 
@@ -448,7 +454,7 @@ impl ContainerDiscoveryIndex {
 
     /// Stores the IDs of a container's current sidecars. Returns these together with the previous
     /// ones, which must be refreshed too, so that removed sidecars disappear.
-    fn update_sidecars(&mut self, key: &HostContainerKey) -> BTreeSet<String> {
+    fn update_sidecar_ids_of_container(&mut self, key: &HostContainerKey) -> BTreeSet<String> {
         let mut current = BTreeSet::new();
         for entry in self.containers.get(key).into_iter().flat_map(BTreeMap::values) {
             current.extend(

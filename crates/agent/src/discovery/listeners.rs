@@ -39,7 +39,7 @@ impl DiscoveryListeners {
     /// Resumes serving the ports that the previous agent left in systemd's file descriptor store.
     pub fn serve_inherited_sockets(&self, discovery: &Arc<DiscoveryServer>) {
         let mut open_ports = lock_ignoring_poison(&self.open_ports);
-        for name in fd_store::list_unclaimed_names(STORED_LISTENER_PREFIX) {
+        for name in fd_store::list_unclaimed_inherited_fd_names(STORED_LISTENER_PREFIX) {
             let Some(client_id) = name.split('.').nth(1) else {
                 continue;
             };
@@ -84,7 +84,7 @@ impl DiscoveryListeners {
         let mut open_ports = lock_ignoring_poison(&self.open_ports);
         open_ports.retain(|_, sender| !sender.is_closed());
         if let Entry::Vacant(vacant) = open_ports.entry(actual_cookie) {
-            vacant.insert(open_port(&netns, actual_cookie, handler)?);
+            vacant.insert(bind_and_serve_discovery_port(&netns, actual_cookie, handler)?);
         }
         if let Some(pidfd) = pidfd {
             let _ = open_ports[&actual_cookie].try_send(pidfd);
@@ -94,7 +94,7 @@ impl DiscoveryListeners {
 }
 
 /// Binds the API's port in `netns`, and serves it. Returns the channel for the container's pidfd.
-fn open_port(
+fn bind_and_serve_discovery_port(
     netns: &Netns,
     cookie: u64,
     handler: DiscoveryClientHandler,

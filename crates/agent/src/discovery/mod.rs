@@ -84,7 +84,7 @@ struct DiscoveryState {
 impl DiscoveryState {
     /// Returns whether the store may be missing records of `host` that are still valid, as after a
     /// wipe or a restore.
-    fn store_may_lack_host(&self, host: &str, contents: &CacheContents) -> bool {
+    fn store_may_lack_records_of_host(&self, host: &str, contents: &CacheContents) -> bool {
         let has_key = |key: &[u8]| contents.get(key).is_some();
         self.index.in_fabric
             && self.index.is_loaded
@@ -94,8 +94,9 @@ impl DiscoveryState {
     fn reload_from_store(&mut self, contents: &CacheContents) {
         // Keep the indexed records of hosts whose records the store may have lost.
         let hosts = self.index.hosts().into_iter().cloned();
-        let mut kept_hosts =
-            BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
+        let mut kept_hosts = BTreeSet::from_iter(
+            hosts.filter(|host| self.store_may_lack_records_of_host(host, contents)),
+        );
         self.is_ahead_of_store = !kept_hosts.is_empty();
         // During an outage, also keep this host's records, which came from the local copy.
         if self.uses_local_copy {
@@ -137,10 +138,15 @@ impl DiscoveryState {
 
     /// Records whether `host` is drained. The host stays drained if its drain key may be missing
     /// only because the store was wiped or restored.
-    fn apply_drain_change(&mut self, host: &str, is_drained: bool, contents: &CacheContents) {
+    fn update_host_drained_state(
+        &mut self,
+        host: &str,
+        is_drained: bool,
+        contents: &CacheContents,
+    ) {
         if is_drained {
             self.drained.insert(host.to_owned());
-        } else if self.store_may_lack_host(host, contents) {
+        } else if self.store_may_lack_records_of_host(host, contents) {
             self.is_ahead_of_store = true;
         } else {
             self.drained.remove(host);
@@ -157,13 +163,17 @@ impl DiscoveryState {
         // Ignore a deletion that may only mean that the store was wiped or restored.
         let may_be_lost = !record.exists()
             && keys::parse_attachment_id(key)
-                .is_some_and(|id| self.store_may_lack_host(&id.host, contents));
+                .is_some_and(|id| self.store_may_lack_records_of_host(&id.host, contents));
         if may_be_lost {
             if !self.index.is_empty() {
                 self.is_ahead_of_store = true;
             }
         } else {
-            self.index.apply_record_change(key, record.get_if_has_listing(), record.exists());
+            self.index.apply_record_change(
+                key,
+                record.attachment_if_listed_in_discovery(),
+                record.exists(),
+            );
         }
 
         // The change has added a new client, or a network to one. A full reload finds the listings
@@ -182,7 +192,7 @@ impl DiscoveryServer {
             index: ContainerDiscoveryIndex::new(
                 &ctx.host,
                 ctx.boot_id()?,
-                ctx.fabric_overlay().is_some(),
+                ctx.local_fabric_overlay_config().is_some(),
             ),
             unreachable: unreachable_hosts::read_from_state_file(&ctx.state_dir),
             liveness: HostLiveness::new(&ctx.host),
@@ -219,7 +229,7 @@ impl DiscoveryServer {
     /// The store may have been wiped or restored while the agent was down, and would then lack
     /// containers that are still running.
     fn preload_from_disk(&self, ctx: &Context) {
-        if ctx.fabric_overlay().is_none()
+        if ctx.local_fabric_overlay_config().is_none()
             || mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
         {
             return;
@@ -268,15 +278,15 @@ impl DiscoveryServer {
             }
             RecordChange::OwnAttachment(record) => {
                 state.apply_attachment_change(key, &record.now, contents);
-                if let Some(listed) = record.now.get_if_has_listing() {
-                    self.listen_for_starting_client(listed);
+                if let Some(listed) = record.now.attachment_if_listed_in_discovery() {
+                    self.open_api_port_in_starting_client(listed);
                 }
             }
             RecordChange::OtherAttachment(record) => {
                 state.apply_attachment_change(key, &record.now, contents);
             }
             RecordChange::Drain(host, drain) => {
-                state.apply_drain_change(host, drain.now.exists(), contents);
+                state.update_host_drained_state(host, drain.now.exists(), contents);
             }
             // A host that reappears in the store may have written its records back.
             RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead_of_store => {
@@ -307,13 +317,13 @@ impl DiscoveryServer {
         // Reload during an outage if discovery is in use. Also reload while the local copy is in
         // use, to notice the end of the outage.
         let is_store_unavailable =
-            self.cache.is_store_unavailable() || !self.cache.has_initial_list();
+            self.cache.is_store_unavailable() || !self.cache.has_finished_initial_load();
         let needs_refresh = (is_store_unavailable && self.is_used())
             || lock_ignoring_poison(&self.state).uses_local_copy;
         if needs_refresh {
             // The reload opens the store. If the store is reachable again, that also replays the
             // changes made during the outage.
-            self.reload_from_copy_or_store(&open_context()?)?;
+            self.reload_index_from_local_copy_or_store(&open_context()?)?;
         }
 
         self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
@@ -328,7 +338,7 @@ impl DiscoveryServer {
 
     /// Reads this host's records from the local copy while the outage lasts, and returns to the
     /// store once it is over.
-    fn reload_from_copy_or_store(&self, ctx: &Context) -> Result<()> {
+    fn reload_index_from_local_copy_or_store(&self, ctx: &Context) -> Result<()> {
         let own_prefix = keys::one_host_attachments_prefix(&ctx.host);
         let own_records = ctx.records.kv()?.get_prefix(&own_prefix)?;
         if ctx.records.is_offline() || !self.cache.is_current() {
@@ -339,7 +349,7 @@ impl DiscoveryServer {
         // The outage is over. Let the cache catch up, and then reload from it.
         self.cache.wait_until_current()?;
         lock_ignoring_poison(&self.state).uses_local_copy = false;
-        self.cache.read_contents(|contents| {
+        self.cache.with_read_locked_contents(|contents| {
             self.update_state_and_notify(|state| state.reload_from_store(contents));
         });
         Ok(())
@@ -406,7 +416,7 @@ impl DiscoveryServer {
     ///
     /// The record may show this before the engine reports it. The record's flag cannot be outdated,
     /// because a container's labels never change.
-    pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
+    pub fn is_attachment_of_discovery_client(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
         record.listing.as_ref().is_some_and(|listing| listing.uses_discovery)
             || record.short_container_id().is_some_and(is_known)
@@ -416,18 +426,20 @@ impl DiscoveryServer {
     ///
     /// It should if its container is a discovery client, or shares the network with one. Until the
     /// index is loaded, an existing listing is kept.
-    pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
-        let is_client = self.is_client_attachment(record);
+    pub fn needs_discovery_listing(&self, record: &AttachmentRecord) -> bool {
+        let is_client = self.is_attachment_of_discovery_client(record);
         let index = &lock_ignoring_poison(&self.state).index;
         let keeps_listing = !index.is_loaded && record.listing.is_some();
-        record.is_discovery_candidate()
-            && (is_client || keeps_listing || index.network_has_client(record, Instant::now()))
+        record.is_engine_container_in_network()
+            && (is_client
+                || keeps_listing
+                || index.network_has_discovery_client(record, Instant::now()))
     }
 
     /// Returns the time until some containers' discovery entries may have to be removed, because
     /// their network lost its last discovery client.
     pub fn time_until_listing_expiry(&self) -> Option<Duration> {
-        lock_ignoring_poison(&self.state).index.time_until_network_expiry(Instant::now())
+        lock_ignoring_poison(&self.state).index.time_until_next_grace_period_ends(Instant::now())
     }
 
     /// Returns whether discovery is in use: this host has a discovery client, or a container on any
@@ -439,7 +451,7 @@ impl DiscoveryServer {
 
     /// Makes Docker's driver open the API port in each client that it connects, before the client's
     /// program starts.
-    pub fn register_with_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
+    pub fn install_discovery_hook_in_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
         let discovery = Arc::clone(self);
         let _ = driver.serve_discovery_client.set(Box::new(move |container, path| {
             discovery.add_client(&container.id);
@@ -457,7 +469,7 @@ impl DiscoveryServer {
 
     /// Opens the API port in a client that a hook or plugin has announced, but that its engine has
     /// not described yet.
-    fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) {
+    fn open_api_port_in_starting_client(self: &Arc<Self>, record: &AttachmentRecord) {
         let Some(listing) = &record.listing else {
             return;
         };

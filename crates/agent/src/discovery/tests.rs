@@ -95,7 +95,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
 
     // Each of these changes is in the history.
     let view = index.client_view_mut(CLIENT_ID).unwrap();
-    let changes = (0..).map_while(|number| view.get_change(number).unwrap());
+    let changes = (0..).map_while(|number| view.get_change_by_sequence_number(number).unwrap());
     let steps = Vec::from_iter(
         changes.map(|change| (change.container.description.name.as_str(), change.kind)),
     );
@@ -154,7 +154,7 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
     let mut index = build_index(&["h2 a shop healthy"]);
     let has_client = |index: &ContainerDiscoveryIndex, later| {
         ["shop", "back"].map(|network| {
-            index.network_has_client(
+            index.network_has_discovery_client(
                 &parse_test_attachment(&format!("h1 b {network} healthy")),
                 Instant::now() + later,
             )
@@ -166,14 +166,16 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
     apply_record_change(&mut index, "h2 a shop healthy", false);
     assert_eq!(has_client(&index, REMOVED_CONTAINER_GRACE / 2), [true, false]);
     assert_eq!(has_client(&index, REMOVED_CONTAINER_GRACE), [false, false]);
-    assert!(index.needs_review && index.time_until_network_expiry(Instant::now()).is_some());
+    assert!(
+        index.needs_review && index.time_until_next_grace_period_ends(Instant::now()).is_some()
+    );
 }
 
 #[test]
 fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
     let mut index = build_index(&["h1 a shop healthy"]);
     list_containers_now(&mut index);
-    index.client_view_mut(CLIENT_ID).unwrap().list_and_save_cursor(false);
+    index.client_view_mut(CLIENT_ID).unwrap().list_containers_and_save_event_cursor(false);
     apply_record_change(&mut index, "h2 b shop healthy", true);
 
     let view = index.client_view_mut(CLIENT_ID).unwrap();
@@ -187,6 +189,6 @@ fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
         apply_record_change(&mut index, "h2 b shop healthy", exists);
     }
     let view = index.client_view_mut(CLIENT_ID).unwrap();
-    assert!(view.get_change(0).is_none());
+    assert!(view.get_change_by_sequence_number(0).is_none());
     assert_eq!(view.subscription_start_index(Some(Duration::ZERO)), 1);
 }

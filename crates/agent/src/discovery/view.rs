@@ -30,7 +30,7 @@ pub type TenantNetworkKey = (Option<TenantName>, NetworkName);
 pub type HostContainerKey = (String, String);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiscoveredLink {
+pub struct DiscoveredNetworkEndpoint {
     pub network: TenantNetworkKey,
     /// The network's name in the container's engine, or else its netpipe name.
     pub name: String,
@@ -50,7 +50,7 @@ pub struct DiscoveredContainer {
     /// that other container.
     pub main: Option<String>,
     /// The container's links in the client's networks, keyed by the client's name for each network.
-    pub links: BTreeMap<String, Arc<DiscoveredLink>>,
+    pub links: BTreeMap<String, Arc<DiscoveredNetworkEndpoint>>,
 }
 
 impl DiscoveredContainer {
@@ -63,7 +63,7 @@ impl DiscoveredContainer {
     }
 
     /// Returns the container's own ID, or for a sidecar the ID of its main container.
-    fn main_id(&self) -> &str {
+    fn netns_owner_container_id(&self) -> &str {
         self.main.as_ref().unwrap_or(&self.description.id)
     }
 }
@@ -114,7 +114,7 @@ struct ListCursor {
 #[derive(Debug, Default)]
 pub struct DiscoveryClientView {
     /// The client's own links, keyed by network.
-    pub networks: BTreeMap<TenantNetworkKey, Arc<DiscoveredLink>>,
+    pub networks: BTreeMap<TenantNetworkKey, Arc<DiscoveredNetworkEndpoint>>,
     /// The client's own container, whether ready or not.
     pub client: Option<Arc<DiscoveredContainer>>,
     /// The healthy containers, which make up the usual container list.
@@ -180,11 +180,15 @@ impl DiscoveryClientView {
         if let Some(kind) = ContainerChangeKind::between(old_health, new_health)
             && let Some(container) = current.or(previous)
         {
-            self.push_change(kind, container);
+            self.append_change_to_history(kind, container);
         }
     }
 
-    fn push_change(&mut self, kind: ContainerChangeKind, container: Arc<DiscoveredContainer>) {
+    fn append_change_to_history(
+        &mut self,
+        kind: ContainerChangeKind,
+        container: Arc<DiscoveredContainer>,
+    ) {
         if self.history.len() == MAX_CHANGE_HISTORY {
             self.history.pop_front();
             self.history_start += 1;
@@ -199,7 +203,9 @@ impl DiscoveryClientView {
     /// Returns whether the view lists any container besides the client `client_id` and its
     /// sidecars.
     pub fn has_other_containers(&self, client_id: &str) -> bool {
-        self.listed.values().any(|container| !container.main_id().starts_with(client_id))
+        self.listed
+            .values()
+            .any(|container| !container.netns_owner_container_id().starts_with(client_id))
     }
 
     pub fn all_containers(&self) -> impl Iterator<Item = &Arc<DiscoveredContainer>> + Clone {
@@ -208,7 +214,10 @@ impl DiscoveryClientView {
 
     /// Returns the healthy containers, or with `with_unready` all containers, newest first.
     /// Remembers the position in the history for a following subscription.
-    pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
+    pub fn list_containers_and_save_event_cursor(
+        &mut self,
+        with_unready: bool,
+    ) -> Vec<Arc<DiscoveredContainer>> {
         self.last_list =
             Some(ListCursor { time: Instant::now(), next_change: self.next_change_number() });
 
@@ -240,7 +249,7 @@ impl DiscoveryClientView {
 
     /// Returns the change with sequence number `number`. The inner `None` means that it has not
     /// happened yet; the outer `None` means that it has dropped out of the history.
-    pub fn get_change(&self, number: usize) -> Option<Option<&ContainerChange>> {
+    pub fn get_change_by_sequence_number(&self, number: usize) -> Option<Option<&ContainerChange>> {
         let index = number.checked_sub(self.history_start)?;
         (index <= self.history.len()).then(|| self.history.get(index))
     }

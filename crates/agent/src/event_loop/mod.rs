@@ -57,7 +57,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
         }
 
         let wake_at = loop {
-            match queue.start_next(Instant::now()) {
+            match queue.take_next_key_and_mark_running(Instant::now()) {
                 NextWork::Run(key) => {
                     running.push(async { (runner.run(K::clone(&key)).await, key) });
                 }

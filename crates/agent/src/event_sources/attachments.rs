@@ -53,7 +53,7 @@ struct CreatedRecord {
 impl AttachEventTracker {
     /// Returns the event for a record change, if a link was attached or detached. Links of Docker
     /// networks get no attach event here; the agent emits it when it completes their records.
-    pub fn track_record_change(
+    pub fn track_change_for_attach_or_detach_event(
         &mut self,
         key: &[u8],
         record: &RecordTransition<'_, AttachmentRecord>,
@@ -140,7 +140,10 @@ mod tests {
         let key = &format!("/netpipe/v1/attachments/h/{target}/eth1").into_bytes();
         let events = values.windows(2).filter_map(|pair| {
             let [before, now] = [0, 1].map(|index| pair[index].as_ref().map(String::as_bytes));
-            tracker.track_record_change(key, &RecordTransition::for_attachment(key, before, now))
+            tracker.track_change_for_attach_or_detach_event(
+                key,
+                &RecordTransition::for_attachment(key, before, now),
+            )
         });
         events.map(|event| event.event).collect::<Vec<_>>().join(" ")
     }

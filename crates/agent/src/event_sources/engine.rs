@@ -77,12 +77,12 @@ fn queue_service_label_and_hook_checks(socket: &Path, event: &EngineEvent, inbox
         _ => {}
     }
 
-    if let Some(project) = project_of_lifecycle_event(event) {
-        inbox.add_urgent(WorkKey::Hooks(project.clone()));
+    if let Some(project) = compose_project_of_lifecycle_event(event) {
+        inbox.enqueue_with_highest_priority(WorkKey::Hooks(project.clone()));
     }
 }
 
-fn project_of_lifecycle_event(event: &EngineEvent) -> Option<&ComposeName> {
+fn compose_project_of_lifecycle_event(event: &EngineEvent) -> Option<&ComposeName> {
     match event {
         EngineEvent::Started { project, .. }
         | EngineEvent::Stopped { project, .. }
@@ -92,7 +92,7 @@ fn project_of_lifecycle_event(event: &EngineEvent) -> Option<&ComposeName> {
 }
 
 /// Tells Docker's driver whether Docker's API responds, and clears the warning that it does not.
-fn note_docker_api_state(docker: &DockerDriver, event: &EngineEvent) {
+fn update_docker_api_responds_flag(docker: &DockerDriver, event: &EngineEvent) {
     let responds = *event != EngineEvent::Disconnected;
     docker.api_responds.store(responds, Ordering::Relaxed);
     agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
@@ -111,7 +111,7 @@ fn queue_work_for_event(
     }
 
     if !engine_socket::is_default_podman_socket_path(socket) {
-        note_docker_api_state(docker, &event);
+        update_docker_api_responds_flag(docker, &event);
     }
     queue_service_label_and_hook_checks(socket, &event, inbox);
     match event {
@@ -126,7 +126,7 @@ fn queue_work_for_event(
     }
 
     let queue_endpoint_sync = |id: String, hint| {
-        inbox.set_container_hint(&id, hint);
+        inbox.merge_container_state_hint(&id, hint);
         inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
     };
     match event {

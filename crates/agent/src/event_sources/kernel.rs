@@ -40,7 +40,7 @@ pub struct KernelEventWatches {
 }
 
 impl KernelEventWatches {
-    pub fn has_namespace(&self, cookie: u64) -> bool {
+    pub fn is_watching_netns(&self, cookie: u64) -> bool {
         lock_ignoring_poison(&self.namespaces).values().any(|watched| watched.cookie == cookie)
     }
 
@@ -72,12 +72,12 @@ impl KernelEventWatches {
     /// inotify cannot watch a directory that does not exist. If the file's directory is missing,
     /// the topic reports the creation of the topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
-        path.ancestors().find_map(|ancestor| self.watch_entry_of_directory(ancestor))
+        path.ancestors().find_map(|ancestor| self.watch_file_via_parent_directory(ancestor))
     }
 
     /// Watches the directory that contains `path`, and returns the topic of `path`. Returns `None`
     /// if that directory cannot be watched.
-    fn watch_entry_of_directory(&self, path: &Path) -> Option<WatchKey> {
+    fn watch_file_via_parent_directory(&self, path: &Path) -> Option<WatchKey> {
         let directory = path.parent()?.canonicalize().ok()?;
         let topic = WatchKey::File(directory.join(path.file_name()?));
 
@@ -89,7 +89,7 @@ impl KernelEventWatches {
 
     /// Watches all files in an existing directory, and returns the directory's topic. Returns
     /// `None` if the directory cannot be watched.
-    pub fn add_directory(&self, path: &Path) -> Option<WatchKey> {
+    pub fn watch_all_files_in_directory(&self, path: &Path) -> Option<WatchKey> {
         let directory = path.canonicalize().ok()?;
         let watch = self.inotify.add_watch(&directory, watch::DIRECTORY_CHANGE_MASK).ok()?;
         lock_ignoring_poison(&self.directories).insert(watch, directory.clone());
@@ -206,7 +206,7 @@ impl KernelEventSource {
         Interrupt::default().wait_any_readable(&fds, self.firewall.next_poll_deadline())?;
 
         for event in self.rtnetlink.read_pending_events()? {
-            self.handle_netlink_event(event);
+            self.mark_topics_changed_by_netlink_event(event);
         }
         self.collect_firewall_events()?;
         self.collect_file_events();
@@ -214,7 +214,7 @@ impl KernelEventSource {
     }
 
     fn collect_firewall_events(&mut self) -> io::Result<()> {
-        for nsid in self.firewall.take_changed_namespaces()? {
+        for nsid in self.firewall.take_nsids_with_firewall_changes()? {
             // A change on the host has no namespace ID, or the host's own.
             let Some(other_nsid) = nsid.filter(|nsid| !self.rtnetlink.is_host_nsid(*nsid)) else {
                 self.changed.insert(WatchKey::Firewall);
@@ -244,11 +244,11 @@ impl KernelEventSource {
         }
     }
 
-    fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
+    fn mark_topics_changed_by_netlink_event(&mut self, event: RtnetlinkEvent) {
         let watches = Arc::clone(&self.watches);
         let mut namespaces = lock_ignoring_poison(&watches.namespaces);
         match event {
-            RtnetlinkEvent::Link(link) => self.handle_link_update(*link),
+            RtnetlinkEvent::Link(link) => self.cache_link_and_mark_if_changed(*link),
             RtnetlinkEvent::LinkDeleted(link) => {
                 // Report a change under the link's last known names as well as those in the event,
                 // in case they differ.
@@ -311,9 +311,9 @@ impl KernelEventSource {
 
     /// Stores a link's new state. If it has changed, reports the change under both the link's old
     /// and its new names.
-    fn handle_link_update(&mut self, link: Link) {
+    fn cache_link_and_mark_if_changed(&mut self, link: Link) {
         let link = without_volatile_bridge_fields(link);
-        if self.may_leave_bridge_held_down(&link) {
+        if self.may_leave_bridge_mtu_below_its_nics(&link) {
             self.inbox.add(WorkKey::BridgeMtus, EVENT_COALESCE_DELAY);
         }
         if let Some(before) = self.links.insert(link.index, link.clone()) {
@@ -328,7 +328,7 @@ impl KernelEventSource {
     }
 
     /// Returns whether this update lowers a bridge's MTU, or may give a bridge a card with a larger one.
-    fn may_leave_bridge_held_down(&self, link: &Link) -> bool {
+    fn may_leave_bridge_mtu_below_its_nics(&self, link: &Link) -> bool {
         let before = self.links.get(&link.index);
         if link.is_bridge() {
             return before.is_some_and(|before| link.mtu < before.mtu);

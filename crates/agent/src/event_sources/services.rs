@@ -25,7 +25,7 @@ pub fn host_drain_change_to_event(
 
 /// Returns the backend events for a change of an attachment record. `local_host` is this host's
 /// name.
-pub fn backend_change_to_events(
+pub fn service_backend_change_to_events(
     local_host: &str,
     record: &RecordTransition<'_, AttachmentRecord>,
 ) -> Vec<AgentEvent> {
@@ -78,7 +78,7 @@ fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceNam
 mod tests {
     use serde_json::json;
 
-    use super::{RecordTransition, backend_change_to_events, host_drain_change_to_event};
+    use super::{RecordTransition, host_drain_change_to_event, service_backend_change_to_events};
     use netpipe_registry::keys;
     use netpipe_registry::record_change::RecordChange;
 
@@ -93,7 +93,7 @@ mod tests {
         });
 
         let [before, now] = [0, 1].map(|index| values[index].as_ref().map(String::as_bytes));
-        let events = backend_change_to_events(
+        let events = service_backend_change_to_events(
             "h",
             &RecordTransition::for_attachment(b"/netpipe/v1/attachments/h/web/eth1", before, now),
         );

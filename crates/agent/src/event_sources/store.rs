@@ -88,27 +88,29 @@ impl StoreEventSource {
                 // Another boot of this host sets `is_probed` to ask whether this agent still runs.
                 let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
                 if *host == self.host && needs_renewal {
-                    self.queue_presence_renewal();
+                    self.queue_agent_heartbeat_and_store_check();
                 }
             }
-            RecordChange::Fabric => self.handle_fabric_change(key),
+            RecordChange::Fabric => self.queue_checks_after_fabric_change(key),
             RecordChange::Network(name, record) => {
-                self.handle_network_change(name, record, contents);
+                self.queue_checks_after_network_change(name, record, contents);
             }
             RecordChange::OwnAttachment(record) => {
-                self.queue_work_for_key(key, !record.now.exists());
-                self.handle_backend_change(record);
+                self.queue_checks_for_changed_store_key(key, !record.now.exists());
+                self.emit_backend_events_and_queue_cleanup(record);
                 self.handle_local_attachment_change(key, record);
             }
             // An interface on another host matters here only as a backend of a load-balanced
             // service.
-            RecordChange::OtherAttachment(record) => self.handle_backend_change(record),
+            RecordChange::OtherAttachment(record) => {
+                self.emit_backend_events_and_queue_cleanup(record)
+            }
             RecordChange::Address(_, _, record) => {
-                self.queue_work_for_key(key, !record.now.exists());
-                self.handle_address_change(record);
+                self.queue_checks_for_changed_store_key(key, !record.now.exists());
+                self.queue_checks_if_ip_disputed_or_lost(record);
             }
             RecordChange::Service(_, record) => {
-                self.queue_work_for_key(key, !record.now.exists());
+                self.queue_checks_for_changed_store_key(key, !record.now.exists());
                 // This host may have a container that is a backend of the changed service, so check
                 // the records themselves, with `ObjectKind::Records`.
                 if record.before.exists() {
@@ -120,14 +122,14 @@ impl StoreEventSource {
                     self.reporter.emit_event(&event);
                 }
             }
-            RecordChange::FabricPorts => self.handle_fabric_ports_change(),
+            RecordChange::FabricPorts => self.queue_checks_after_fabric_ports_change(),
             // Refresh the local copy, which includes the tenant numbers already used.
             RecordChange::Other(_) if key == keys::tenant_numbers_key() => {
                 self.inbox.add(WorkKey::Store, Duration::ZERO);
             }
             RecordChange::Other(RecordTransition { now, .. }) => {
-                self.queue_work_for_key(key, !now.exists());
-                self.handle_hooks_or_query_change(key, now.bytes);
+                self.queue_checks_for_changed_store_key(key, !now.exists());
+                self.queue_compose_hooks_or_host_query(key, now.bytes);
             }
         }
 
@@ -151,14 +153,14 @@ impl StoreEventSource {
     }
 
     /// Queues a rewrite of the key that marks this host's agent as running.
-    fn queue_presence_renewal(&self) {
+    fn queue_agent_heartbeat_and_store_check(&self) {
         self.inbox.add(WorkKey::Presence, Duration::ZERO);
         // Check the store too: this host's agent key also disappears when the store is wiped.
         self.inbox.add(WorkKey::Store, Duration::ZERO);
     }
 
     /// Queues the checks for a change of the fabric's own records, such as a host joining.
-    fn handle_fabric_change(&self, key: &[u8]) {
+    fn queue_checks_after_fabric_change(&self, key: &[u8]) {
         self.inbox.add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
         self.inbox.add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
         // The store was restored from a backup, so it may lack this host's latest records.
@@ -167,16 +169,16 @@ impl StoreEventSource {
         }
     }
 
-    fn handle_fabric_ports_change(&self) {
+    fn queue_checks_after_fabric_ports_change(&self) {
         self.inbox.add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
         self.inbox.add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
     }
 
-    fn handle_hooks_or_query_change(&self, key: &[u8], value: Option<&[u8]>) {
+    fn queue_compose_hooks_or_host_query(&self, key: &[u8], value: Option<&[u8]>) {
         // Recheck the project, because a container may have started after the hook listed the
         // project's containers.
-        if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
+        if let Some(project) = keys::parse_project_from_compose_hooks_key(&self.host, key) {
             self.inbox.add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
         }
         if let Some(value) = value
@@ -187,11 +189,11 @@ impl StoreEventSource {
         }
     }
 
-    fn host_attachment_key_prefix(&self) -> Vec<u8> {
+    fn key_prefix_of_host_target_attachments(&self) -> Vec<u8> {
         keys::target_attachments_prefix(&self.host, &Target::Host)
     }
 
-    fn handle_network_change(
+    fn queue_checks_after_network_change(
         &self,
         name: &NetworkName,
         record: &RecordTransition<'_, NetworkRecord>,
@@ -203,7 +205,7 @@ impl StoreEventSource {
 
         let [old_spec, new_spec] =
             record.before_and_after().map(|network| network.map(|network| &network.spec));
-        if needs_attachment_check(old_spec, new_spec) {
+        if network_change_may_affect_attachments(old_spec, new_spec) {
             self.inbox.add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
         }
         for spec in [old_spec, new_spec].into_iter().flatten() {
@@ -220,26 +222,29 @@ impl StoreEventSource {
         }
 
         // The host itself can be a member of the network.
-        let host_prefix = self.host_attachment_key_prefix();
+        let host_prefix = self.key_prefix_of_host_target_attachments();
         let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
         if is_host_attached {
-            self.inbox.add(WorkKey::Object(ObjectId::for_host_member()), COMMAND_SETTLE_DELAY);
+            self.inbox
+                .add(WorkKey::Object(ObjectId::for_host_tenant_membership()), COMMAND_SETTLE_DELAY);
         }
         // The *devices* are the files through which container engines select a network. Podman has
         // one for each managed network, which must be watched.
         self.inbox.add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
     }
 
-    fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
+    fn queue_checks_for_changed_store_key(&self, key: &[u8], is_deleted: bool) {
         let matches_key = |kind: &ObjectKind| {
             kind.store_key_prefix(&self.host).is_some_and(|prefix| key.starts_with(&prefix))
         };
         let kind = ObjectKind::ALL.into_iter().find(matches_key);
         match kind {
             Some(kind @ ObjectKind::Attachment) => {
-                if key.starts_with(&self.host_attachment_key_prefix()) {
-                    self.inbox
-                        .add(WorkKey::Object(ObjectId::for_host_member()), COMMAND_SETTLE_DELAY);
+                if key.starts_with(&self.key_prefix_of_host_target_attachments()) {
+                    self.inbox.add(
+                        WorkKey::Object(ObjectId::for_host_tenant_membership()),
+                        COMMAND_SETTLE_DELAY,
+                    );
                 }
                 let key = key.to_vec();
                 self.inbox.add(WorkKey::Object(ObjectId { kind, key }), COMMAND_SETTLE_DELAY);
@@ -290,7 +295,7 @@ impl StoreEventSource {
 
     /// Queues a check of the records if an address of this host is disputed, and a refresh of the
     /// local copy if this host has lost a reservation.
-    fn handle_address_change(&self, record: &RecordTransition<'_, AddressRecord>) {
+    fn queue_checks_if_ip_disputed_or_lost(&self, record: &RecordTransition<'_, AddressRecord>) {
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
         };
@@ -309,16 +314,19 @@ impl StoreEventSource {
         }
     }
 
-    fn handle_backend_change(&self, record: &RecordTransition<'_, AttachmentRecord>) {
+    fn emit_backend_events_and_queue_cleanup(
+        &self,
+        record: &RecordTransition<'_, AttachmentRecord>,
+    ) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
         let [old_claims, new_claims] =
-            record.backend_before_and_after().map(FabricPortClaims::from_backends);
+            record.backend_before_and_after().map(FabricPortClaims::port_claims_of_backends);
         if !old_claims.difference(&new_claims).is_empty() {
             self.inbox.add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
         }
 
-        for event in services::backend_change_to_events(&self.host, record) {
+        for event in services::service_backend_change_to_events(&self.host, record) {
             self.reporter.emit_event(&event);
         }
     }
@@ -328,7 +336,7 @@ impl StoreEventSource {
         key: &[u8],
         record: &RecordTransition<'_, AttachmentRecord>,
     ) {
-        let event = self.attachments.track_record_change(key, record);
+        let event = self.attachments.track_change_for_attach_or_detach_event(key, record);
         if let Some(event) = &event {
             self.reporter.emit_event(event);
         }
@@ -339,7 +347,7 @@ impl StoreEventSource {
         // Bind or release the published ports on the host if they have changed, or if the interface
         // is the host's own.
         if old_ports != new_ports || after.is_some_and(AttachmentRecord::is_host_target) {
-            self.inbox.add_urgent(WorkKey::Ports);
+            self.inbox.enqueue_with_highest_priority(WorkKey::Ports);
         }
 
         if !record.now.exists()
@@ -347,7 +355,7 @@ impl StoreEventSource {
         {
             // A deleted record yields an event, `Detached`, only if a connected link is gone.
             let was_connected = event.is_some();
-            self.handle_attachment_deletion(before, was_connected);
+            self.queue_cleanup_of_deleted_attachment(before, was_connected);
         }
 
         // Recheck the router. A command first writes a container's access lists, names or health to
@@ -361,7 +369,7 @@ impl StoreEventSource {
 
     /// Queues the cleanup after one of this host's attachment records was deleted. `was_connected`
     /// is false after a rename, and for a link that was never connected.
-    fn handle_attachment_deletion(&self, record: &AttachmentRecord, was_connected: bool) {
+    fn queue_cleanup_of_deleted_attachment(&self, record: &AttachmentRecord, was_connected: bool) {
         if record.topology.is_some()
             && let Some(identity) = &record.compose
         {
@@ -408,7 +416,10 @@ impl StoreEventSource {
 
 /// Returns whether a network's change from `old` to `new` may affect its attachments. `None` means
 /// that the network does not exist.
-fn needs_attachment_check(old: Option<&NetworkSpec>, new: Option<&NetworkSpec>) -> bool {
+fn network_change_may_affect_attachments(
+    old: Option<&NetworkSpec>,
+    new: Option<&NetworkSpec>,
+) -> bool {
     if let Some(old) = old
         && let Some(new) = new
         && change_affects_attachments(old, new)
@@ -446,7 +457,7 @@ fn may_need_router_update(before: Option<&AttachmentRecord>, now: &AttachmentRec
     before.backend.is_some()
         || now.backend.is_some()
         || before.own_access_lists() != now.own_access_lists()
-        || before.access_list_names() != now.access_list_names()
+        || before.names_matched_by_access_lists() != now.names_matched_by_access_lists()
 }
 
 #[cfg(test)]

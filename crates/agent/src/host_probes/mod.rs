@@ -26,7 +26,7 @@ use netpipe_plan::router::names;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::fabric::NodeRecord;
 use netpipe_registry::keys;
-use netpipe_registry::query::may_have_discovery_listing;
+use netpipe_registry::query::raw_json_may_have_discovery_listing;
 use netpipe_registry::record::decode;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
 use netpipe_store::CacheContents;
@@ -78,7 +78,9 @@ impl RemoteBackendsByHost {
             return;
         };
 
-        if record.now.get_if_backend().is_some() || record.now.get_if_has_listing().is_some() {
+        if record.now.attachment_if_service_backend().is_some()
+            || record.now.attachment_if_listed_in_discovery().is_some()
+        {
             self.keys_by_host.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(host_keys) = self.keys_by_host.get_mut(&owner.host) {
             host_keys.remove(key);
@@ -167,7 +169,7 @@ fn load_saved_probe_targets(
     let hosts_with_listings: BTreeSet<_> =
         mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir)
             .into_iter()
-            .filter(|(_, value)| may_have_discovery_listing(value.as_bytes()))
+            .filter(|(_, value)| raw_json_may_have_discovery_listing(value.as_bytes()))
             .filter_map(|(key, _)| Some(keys::parse_attachment_id(key.as_bytes())?.host))
             .collect();
     hosts_to_probe.extend(&hosts_with_listings);
@@ -193,7 +195,7 @@ impl HostProber {
             self.update_probe_targets();
             self.ping_and_update_liveness();
 
-            let publish_result = self.publish_unreachable_hosts(routers);
+            let publish_result = self.save_and_apply_unreachable_hosts(routers);
             let warning = "cannot disable the backends of unreachable hosts";
             if let Some(text) = raise_or_clear_failure_warning(
                 warning,
@@ -219,10 +221,10 @@ impl HostProber {
         // Read `is_cache_loaded` before `backends`. It becomes true only after the cache's
         // subscriber has filled `backends`, so a host is never dropped because `backends` was still
         // empty.
-        let is_cache_loaded = self.cache.has_initial_list();
+        let is_cache_loaded = self.cache.has_finished_initial_load();
         let hosts_with_backends = lock_ignoring_poison(&self.backends).hosts();
 
-        self.cache.read_contents(|contents| {
+        self.cache.with_read_locked_contents(|contents| {
             // A host is normally dropped when it has no backends left. But a store that was wiped
             // or restored from a backup may merely lack the host's records. The routers keep that
             // host's backends then, so it has to be probed still.
@@ -278,7 +280,7 @@ impl HostProber {
             };
             let has_flipped = probed.liveness.record_probe_round(reply);
             if has_flipped {
-                let is_drained = self.cache.read_contents(|contents| {
+                let is_drained = self.cache.with_read_locked_contents(|contents| {
                     contents.get(&keys::drained_host_key(host)).is_some()
                 });
                 self.reporter.emit_event(&probe_reply_to_host_event(host, reply, is_drained));
@@ -286,7 +288,10 @@ impl HostProber {
         }
     }
 
-    fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterWorkerMessage>) -> Result<()> {
+    fn save_and_apply_unreachable_hosts(
+        &mut self,
+        routers: &Sender<RouterWorkerMessage>,
+    ) -> Result<()> {
         let unreachable: BTreeSet<_> = self
             .probed
             .iter()

@@ -21,7 +21,7 @@ use netpipe_registry::record_change::{RecordCacheEvent, RecordChange, RecordTran
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::CacheContents;
 use netpipe_tenants::mesh::member::AccessListIdentity;
-use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
+use netpipe_tenants::mesh::model::{IncrementalRouterUpdate, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub(crate) fn is_store_complete_for_host(
 impl MeshChangePlanner {
     pub fn new(ctx: &Context) -> Self {
         let host = ctx.host.clone();
-        let overlay = ctx.fabric_overlay();
+        let overlay = ctx.local_fabric_overlay_config();
         let shared = Arc::default();
         Self { host, overlay, shared }
     }
@@ -123,7 +123,7 @@ impl MeshChangePlanner {
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
         }
 
-        if affects_progress(event) {
+        if may_change_applied_store_revisions(event) {
             actions.push(MeshSyncAction::Confirm);
         }
         actions
@@ -147,7 +147,7 @@ impl MeshChangePlanner {
             // also deletes addresses that have moved to a host that has yet to republish. Such
             // changes must not alter a route directly, so compare everything instead.
             RecordChange::Address(_, _, record)
-                if awaits_hosts && is_owner_agent_absent(record, contents) =>
+                if awaits_hosts && is_agent_of_address_owner_down(record, contents) =>
             {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
@@ -165,7 +165,10 @@ impl MeshChangePlanner {
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
                 let addresses = record.now.get().into_iter().flat_map(|service| &service.addresses);
                 let opened = addresses.map(|ip| {
-                    RouterWorkerMessage::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip))
+                    RouterWorkerMessage::Apply(
+                        tenant.clone(),
+                        IncrementalRouterUpdate::ServiceOpened(*ip),
+                    )
                 });
                 opened.map(MeshSyncAction::Backend).chain([MeshSyncAction::Save]).collect()
             }
@@ -210,7 +213,7 @@ impl MeshChangePlanner {
         // Without a known remote host, the route is removed.
         let route = fabric_host_records
             .map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
-        Some(RouterWorkerMessage::Apply(tenant, MeshChange::Route(ip, route)))
+        Some(RouterWorkerMessage::Apply(tenant, IncrementalRouterUpdate::Route(ip, route)))
     }
 
     fn actions_for_remote_attachment(
@@ -236,7 +239,7 @@ impl MeshChangePlanner {
             actions.push(MeshSyncAction::ReconcileLater);
         }
         if !is_doubtful_deletion {
-            let tasks = plan_backend_changes(record.backend_before_and_after());
+            let tasks = plan_service_backend_updates(record.backend_before_and_after());
             actions.extend(tasks.into_iter().map(MeshSyncAction::Backend));
         }
         actions.push(MeshSyncAction::Save);
@@ -252,12 +255,12 @@ fn decode_cached_record<T: serde::de::DeserializeOwned>(
 }
 
 /// Returns whether an event may change which store revisions this host, or another, has applied.
-fn affects_progress(event: &RecordCacheEvent<'_>) -> bool {
+fn may_change_applied_store_revisions(event: &RecordCacheEvent<'_>) -> bool {
     match event {
         RecordCacheEvent::Changed(key, RecordChange::Other(_)) => {
             key.starts_with(&keys::freed_addresses_prefix())
                 || key.starts_with(&keys::networks_prefix())
-                || keys::parse_applied_key_host(key).is_some()
+                || keys::parse_host_from_applied_revisions_key(key).is_some()
         }
         RecordCacheEvent::Changed(_, change) => matches!(
             change,
@@ -269,7 +272,7 @@ fn affects_progress(event: &RecordCacheEvent<'_>) -> bool {
 }
 
 /// Returns whether the agent on the host that owns, or owned, the address is not running.
-fn is_owner_agent_absent(
+fn is_agent_of_address_owner_down(
     record: &RecordTransition<'_, AddressRecord>,
     contents: &CacheContents,
 ) -> bool {
@@ -302,18 +305,20 @@ fn plan_access_list_name_changes(
     };
     if may_remove && let Some((tenant, names_by_ip)) = old_names {
         for (ip, member) in names_by_ip {
-            actions.push(name_action(tenant, MeshChange::Unnamed(ip, member.owner)));
+            actions.push(name_action(tenant, IncrementalRouterUpdate::Unnamed(ip, member.owner)));
         }
     }
     if let Some((tenant, names_by_ip)) = new_names {
         for (ip, member) in names_by_ip {
-            actions.push(name_action(tenant, MeshChange::Named(ip, member)));
+            actions.push(name_action(tenant, IncrementalRouterUpdate::Named(ip, member)));
         }
     }
     actions
 }
 
-fn plan_backend_changes(records: [Option<&AttachmentRecord>; 2]) -> Vec<RouterWorkerMessage> {
+fn plan_service_backend_updates(
+    records: [Option<&AttachmentRecord>; 2],
+) -> Vec<RouterWorkerMessage> {
     // An attachment that is not a healthy backend counts as `None`, so a failed health check looks
     // like a backend that leaves.
     let [old_backend, new_backend] =
@@ -326,13 +331,13 @@ fn plan_backend_changes(records: [Option<&AttachmentRecord>; 2]) -> Vec<RouterWo
     if let Some(backend) = old_backend {
         messages.push(RouterWorkerMessage::Apply(
             backend.tenant.clone(),
-            MeshChange::BackendLeft(backend),
+            IncrementalRouterUpdate::BackendLeft(backend),
         ));
     }
     if let Some(backend) = new_backend {
         messages.push(RouterWorkerMessage::Apply(
             backend.tenant.clone(),
-            MeshChange::BackendJoined(backend),
+            IncrementalRouterUpdate::BackendJoined(backend),
         ));
     }
     messages

@@ -33,7 +33,7 @@ use netpipe_reconcile::ObjectKind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_spec::TenantName;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::mesh::model::MeshChange;
+use netpipe_tenants::mesh::model::IncrementalRouterUpdate;
 use netpipe_tenants::{ConvergeScope, converge};
 use progress::AppliedRevisionPublisher;
 use save::MeshSaver;
@@ -50,7 +50,7 @@ const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 #[allow(clippy::large_enum_variant, reason = "nearly every task is the large one")]
 pub(crate) enum RouterWorkerMessage {
     /// Applies one change to this tenant's router.
-    Apply(TenantName, MeshChange),
+    Apply(TenantName, IncrementalRouterUpdate),
     /// Compares all services, after a change that may concern any of them.
     CompareServices,
     /// A marker with which a thread waits for the worker. The sender is dropped once all earlier
@@ -76,8 +76,9 @@ pub(crate) fn start_router_sync_threads(
     // may each wait for a different lock.
     let spawner = WorkerSpawner { settings, cache, inbox, shared: &planner.shared };
     let backend_tx = spawner.spawn(Worker::Backends);
-    let is_in_fabric = ctx.fabric_overlay().is_some();
-    let fabric_channels = is_in_fabric.then(|| spawner.spawn_fabric_threads(&backend_tx, &saver));
+    let is_in_fabric = ctx.local_fabric_overlay_config().is_some();
+    let fabric_channels =
+        is_in_fabric.then(|| spawner.spawn_route_name_and_revision_threads(&backend_tx, &saver));
     let probe_tx = is_in_fabric.then(|| spawner.spawn(Worker::Probes));
 
     // Plan the actions for each change in the store, and hand them to the workers. A failed send
@@ -117,7 +118,12 @@ enum Worker {
 
 impl Worker {
     /// Leaves the changes of a failed batch to the reconciler.
-    fn handle_failure(self, error: &Error, shared: &MeshSyncProgressFlags, inbox: &WorkInbox) {
+    fn leave_failed_batch_to_reconciler(
+        self,
+        error: &Error,
+        shared: &MeshSyncProgressFlags,
+        inbox: &WorkInbox,
+    ) {
         // Other hosts wait for names and backends, so the routers must be verified before this host
         // reports these changes as applied.
         if matches!(self, Self::Backends | Self::Names) {
@@ -150,13 +156,13 @@ impl WorkerSpawner<'_> {
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
             run_router_worker(&tasks, &settings, &cache, |error| {
-                worker.handle_failure(error, &shared, &inbox);
+                worker.leave_failed_batch_to_reconciler(error, &shared, &inbox);
             });
         });
         sender
     }
 
-    fn spawn_fabric_threads(
+    fn spawn_route_name_and_revision_threads(
         &self,
         backends: &Sender<RouterWorkerMessage>,
         saver: &Arc<MeshSaver>,
@@ -247,7 +253,7 @@ fn open_context_without_store_wait(
     let access_mode = if cache.is_current() && !cache.is_store_unavailable() {
         StoreAccessMode::Report
     } else {
-        StoreAccessMode::restore_with_timeout(Duration::ZERO)
+        StoreAccessMode::restore_access_mode_with_timeout(Duration::ZERO)
     };
     settings.build_context(access_mode, Interrupt::default())
 }

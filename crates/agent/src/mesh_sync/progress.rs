@@ -54,7 +54,7 @@ impl AppliedRevisionPublisher {
         let mut wake_timeout = Duration::MAX;
         while wake_rx.recv_timeout(wake_timeout) != Err(RecvTimeoutError::Disconnected) {
             let started = Instant::now();
-            let is_done = self.publish_and_save().unwrap_or_else(|error| {
+            let is_done = self.publish_revisions_and_save_mesh().unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot report this host's progress to the other hosts");
                 false
             });
@@ -78,7 +78,7 @@ impl AppliedRevisionPublisher {
 
     /// Publishes the store revisions that this host has applied, and saves the other hosts' records
     /// to disk if that is due. Returns whether this host has applied all changes.
-    fn publish_and_save(&self) -> Result<bool> {
+    fn publish_revisions_and_save_mesh(&self) -> Result<bool> {
         let ctx = open_context_without_store_wait(&self.settings, &self.cache)?;
         let is_save_due = self.saver.is_due();
         // These two failures are returned only at the end, so that neither prevents the save.
@@ -112,7 +112,8 @@ impl AppliedRevisionPublisher {
             return Ok(cache.is_current());
         }
 
-        let cache_revision = cache.read_contents(netpipe_store::CacheContents::revision);
+        let cache_revision =
+            cache.with_read_locked_contents(netpipe_store::CacheContents::revision);
         let freed_addresses = cache.get_prefix(&keys::freed_addresses_prefix())?;
         let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
         let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
@@ -125,13 +126,13 @@ impl AppliedRevisionPublisher {
         let networks_are_due = !changed_networks.is_empty();
 
         let mut applied = published;
-        if members_are_due && self.flush_and_verify_routers(ctx)? {
+        if members_are_due && self.wait_for_workers_and_verify_routers(ctx)? {
             // Save the mesh before confirming, so that the copy on disk is as new as the revision
             // that the other hosts are told.
             self.saver.save_if_changed()?;
             applied.members = cache_revision;
         }
-        if networks_are_due && routers_have_networks(ctx, &changed_networks)? {
+        if networks_are_due && have_local_routers_applied_networks(ctx, &changed_networks)? {
             applied.networks = cache_revision;
         }
         if applied != published {
@@ -163,7 +164,7 @@ impl AppliedRevisionPublisher {
 
     /// Waits for the router threads to finish their queued tasks. Returns whether the routers then
     /// have the names and backends of all changes cached before this call.
-    fn flush_and_verify_routers(&self, ctx: &Context) -> Result<bool> {
+    fn wait_for_workers_and_verify_routers(&self, ctx: &Context) -> Result<bool> {
         self.cache.wait_until_current()?;
         let (done_tx, done_rx) = mpsc::channel::<()>();
         for worker in &self.workers {
@@ -215,10 +216,10 @@ impl AppliedRevisionPublisher {
     }
 }
 
-fn routers_have_networks(ctx: &Context, networks: &[KeyValue]) -> Result<bool> {
+fn have_local_routers_applied_networks(ctx: &Context, networks: &[KeyValue]) -> Result<bool> {
     let tenants = networks.iter().filter_map(|pair| {
         let (_, record) = NetworkRecord::from_key_value(&pair.key, &pair.value)?;
         record.spec.tenant
     });
-    lagging_hosts::has_this_host_applied_networks(ctx, &BTreeSet::from_iter(tenants))
+    lagging_hosts::local_routers_match_network_records(ctx, &BTreeSet::from_iter(tenants))
 }

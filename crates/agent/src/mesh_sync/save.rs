@@ -66,7 +66,7 @@ impl MeshSaver {
 
         let state_dir = &self.state_dir;
         let host = &self.host;
-        let snapshot = self.take_snapshot();
+        let snapshot = self.copy_remote_records_from_cache();
         let attachments = snapshot.remote_attachments(host);
         let (decoded, awaited) = snapshot.decode(&self.cache, state_dir, host);
         last.at = Some(Instant::now());
@@ -98,8 +98,8 @@ impl MeshSaver {
 
     /// Copies the other hosts' records out of the cache. Also notes whether any host has yet to
     /// republish its records to a restored store.
-    fn take_snapshot(&self) -> UndecodedMesh {
-        self.cache.read_contents(|contents| {
+    fn copy_remote_records_from_cache(&self) -> UndecodedMesh {
+        self.cache.with_read_locked_contents(|contents| {
             let with_attachments = true;
             let snapshot = UndecodedMesh::copy_from_cache(
                 contents,

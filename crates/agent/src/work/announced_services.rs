@@ -45,7 +45,7 @@ impl AnnouncedEndpointsByEngine {
     }
 
     /// Includes container `id` in the engine's next scan. Does nothing if that scan is a full scan.
-    pub fn add_candidate_container(&self, socket: &Path, id: &str) {
+    pub fn include_container_in_next_scan(&self, socket: &Path, id: &str) {
         if let Some(ids) = lock_ignoring_poison(&self.candidates).get_mut(socket) {
             ids.push(id.into());
         }
@@ -54,11 +54,15 @@ impl AnnouncedEndpointsByEngine {
     /// Returns the services that the engine's running containers announce by label. Queries only
     /// the containers in `candidates`, or all if the engine has no entry there. Remembers for the
     /// next scan the containers whose service label has a port.
-    fn rescan_engine(&self, ctx: &Context, socket: &Path) -> Result<AnnouncedServiceAddresses> {
+    fn rescan_engine_for_service_labels(
+        &self,
+        ctx: &Context,
+        socket: &Path,
+    ) -> Result<AnnouncedServiceAddresses> {
         let mut engine = ctx.connect_engine()?;
         let mut services = AnnouncedServiceAddresses::new();
 
-        let listed = match self.take_scan_scope(socket) {
+        let listed = match self.take_containers_due_for_scan(socket) {
             ScanScope::AllContainers => engine.list_containers(&[], &ctx.interrupt),
             ScanScope::Only(ids) if ids.is_empty() => return Ok(services),
             ScanScope::Only(ids) => {
@@ -76,7 +80,7 @@ impl AnnouncedEndpointsByEngine {
             container.labels.get(ParsedServiceLabel::LABEL_KEY).is_some_and(has_port)
         });
         for container in &containers {
-            self.add_candidate_container(socket, &container.id);
+            self.include_container_in_next_scan(socket, &container.id);
         }
 
         let ids_and_names =
@@ -96,7 +100,7 @@ impl AnnouncedEndpointsByEngine {
     }
 
     /// Returns which containers this scan covers, and starts an empty list for the next scan.
-    fn take_scan_scope(&self, socket: &Path) -> ScanScope {
+    fn take_containers_due_for_scan(&self, socket: &Path) -> ScanScope {
         let previous = lock_ignoring_poison(&self.candidates).insert(socket.into(), Vec::new());
         previous.map_or(ScanScope::AllContainers, ScanScope::Only)
     }
@@ -113,10 +117,10 @@ fn rescan_if_engine_is_up(
     ctx: &Context,
     socket: &Path,
 ) -> Result<Option<AnnouncedServiceAddresses>> {
-    if !shared.probe_engine_or_queue_recheck(socket) {
+    if !shared.check_engine_usable_or_queue_probe(socket) {
         return Ok(None);
     }
-    match shared.memory.services.rescan_engine(ctx, socket) {
+    match shared.memory.services.rescan_engine_for_service_labels(ctx, socket) {
         Err(error) if error.kind() == ErrorKind::Unreachable => Ok(None),
         result => result.map(Some),
     }
@@ -159,7 +163,7 @@ fn services_with_live_netns(
     previous: &AnnouncedServiceAddresses,
 ) -> Result<AnnouncedServiceAddresses> {
     let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| ctx.find_netns_path(record.netns_cookie).is_some());
+    records.retain(|record| ctx.find_netns_path_by_cookie(record.netns_cookie).is_some());
     let addresses = records.iter().flat_map(AttachmentRecord::static_and_leased_addresses);
     let addresses: BTreeSet<_> = addresses.map(|address| address.ip()).collect();
 

@@ -32,7 +32,10 @@ impl BootAddressGraceTimer {
     /// Returns how long to wait before checking again whether a missing container's addresses may
     /// be freed, or `None` if they may be freed now. `is_from_earlier_boot` says whether the
     /// container may date from before the reboot.
-    pub(super) fn remaining_grace(&self, is_from_earlier_boot: bool) -> Option<Duration> {
+    pub(super) fn remaining_address_grace_after_boot(
+        &self,
+        is_from_earlier_boot: bool,
+    ) -> Option<Duration> {
         let since_boot_finished = || self.boot_finished.get_or_init(Instant::now).elapsed();
         let is_hung = self.first_query.get_or_init(Instant::now).elapsed() > HUNG_BOOT_TIMEOUT;
         let phase = boot::query_systemd_phase().map(|phase| match phase {

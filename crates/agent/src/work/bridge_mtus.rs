@@ -14,18 +14,20 @@ use netpipe_host::bridge::mtu_refit;
 use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 
 /// Queues the attachments, routers and tunnels whose ports hold a bridge down.
-pub(super) fn queue_owners_of_narrow_ports(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    BridgePortSamples::clear_and_share();
+pub(super) fn queue_owners_of_low_mtu_bridge_ports(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
+    BridgePortSamples::reset_and_share_process_port_samples();
     let ctx = shared.open_read_context(None);
-    match ctx.and_then(|ctx| queue_owners(shared, &ctx)) {
+    match ctx.and_then(|ctx| queue_checks_of_low_mtu_port_owners(shared, &ctx)) {
         // `WorkKey::Store` reports the outage, and a full pass follows it.
         Err(error) if error.kind() == ErrorKind::Unreachable => Ok(WorkOutcome::Done),
         queued => queued.map(|()| WorkOutcome::Done),
     }
 }
 
-fn queue_owners(shared: &AgentSharedResources, ctx: &Context) -> Result<()> {
-    let ports = mtu_refit::list_ports_holding_bridges_down(ctx)?;
+fn queue_checks_of_low_mtu_port_owners(shared: &AgentSharedResources, ctx: &Context) -> Result<()> {
+    let ports = mtu_refit::list_own_ports_lowering_bridge_mtu(ctx)?;
     if ports.is_empty() {
         return Ok(());
     }

@@ -43,7 +43,8 @@ pub(super) fn apply_project_hooks(
     };
     // Skip the project if its engine is stopped or hung. The agent checks it again when the engine
     // returns.
-    if !shared.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref())
+    if !shared
+        .check_engine_usable_or_queue_probe(reader.resolve_engine_socket(&record.engine).as_ref())
     {
         return Ok(WorkOutcome::Done);
     }
@@ -52,8 +53,10 @@ pub(super) fn apply_project_hooks(
     }
 
     let ctx = shared.open_write_context(None)?;
-    let report =
-        shared.flush_context(&ctx, hooks::reconcile_compose_project_hooks(&ctx, project))?;
+    let report = shared.refresh_local_copy_and_log_warnings(
+        &ctx,
+        hooks::reconcile_compose_project_hooks(&ctx, project),
+    )?;
     if report.errors.is_empty() {
         Ok(WorkOutcome::Done)
     } else {

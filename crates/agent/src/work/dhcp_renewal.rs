@@ -50,7 +50,7 @@ struct RenewerThread {
 impl RenewerThread {
     /// Returns whether the thread still runs, and was started for the same link and DHCP request as
     /// `record`.
-    fn is_current_for(&self, record: &AttachmentRecord) -> bool {
+    fn is_running_for_same_link_and_request(&self, record: &AttachmentRecord) -> bool {
         let old = &self.record;
         let new = record;
         // A repair that found no DHCP server marks its lease as due immediately, with a `rebind`
@@ -67,7 +67,7 @@ impl RenewerThread {
 }
 
 /// Enqueues the lease check for an object that uses DHCP, or used to.
-pub(super) fn queue_if_using_dhcp(
+pub(super) fn queue_lease_check_if_using_dhcp(
     shared: &AgentSharedResources,
     id: &ObjectId,
     record: Option<&AttachmentRecord>,
@@ -93,7 +93,7 @@ pub(super) fn start_or_stop_renewer(
     let record = object.as_ref().and_then(|object| object.attachment_record());
     // The attachment is gone, or has no lease to renew. Returning drops `previous`, which stops its
     // thread.
-    let Some(record) = record.filter(|record| record.leasing.needs_renewal()) else {
+    let Some(record) = record.filter(|record| record.leasing.needs_periodic_dhcp_renewal()) else {
         return Ok(WorkOutcome::Done);
     };
 
@@ -102,7 +102,9 @@ pub(super) fn start_or_stop_renewer(
 
     // Keep the previous thread if it still fits the record; dropping it stops it.
     let has_renewer_process = renewer_process::find_renewer_pid(&ctx, &record.owner).is_some();
-    let kept = previous.filter(|thread| !has_renewer_process && thread.is_current_for(record));
+    let kept = previous.filter(|thread| {
+        !has_renewer_process && thread.is_running_for_same_link_and_request(record)
+    });
     let is_renewed = has_renewer_process || kept.is_some();
     threads().insert(id.clone(), kept);
     if !is_renewed
@@ -142,7 +144,7 @@ fn find_running_target(
     record: &AttachmentRecord,
 ) -> Result<Option<ResolvedTarget>> {
     let engine_responds = |socket: &String| {
-        shared.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
+        shared.check_engine_usable_or_queue_probe(ctx.resolve_engine_socket(socket).as_ref())
     };
     let may_query =
         !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(engine_responds);
@@ -159,7 +161,7 @@ fn find_running_target(
 
 /// Reports the `result` of a renewal loop if it is a failure. Returns how long to wait before the
 /// attachment is checked again.
-fn report_end_of_renewal<T>(
+fn report_renewal_error_and_choose_delay<T>(
     reporter: &AgentReporter,
     owner: &AttachmentId,
     result: Result<T>,
@@ -217,7 +219,11 @@ fn spawn_renewer_thread(
         drop(startup_tx.send(Ok(())));
 
         let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
-        let delay = report_end_of_renewal(&reporter, &owner, renewer.run_renewal_loop(&ctx, &log));
+        let delay = report_renewal_error_and_choose_delay(
+            &reporter,
+            &owner,
+            renewer.run_renewal_loop(&ctx, &log),
+        );
         // Disconnect the channel first, so that the check sees that this thread has ended.
         drop(startup_tx);
         inbox.add(key, delay);

@@ -14,7 +14,7 @@ pub(super) fn register_labelled_discovery_clients(
     shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    let may_query_engine = shared.probe_engine_or_queue_recheck(socket);
+    let may_query_engine = shared.check_engine_usable_or_queue_probe(socket);
     if !may_query_engine {
         return Ok(WorkOutcome::Done);
     }

@@ -63,7 +63,7 @@ pub(super) fn retry_failed_cleanup(
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
     // Do not query a stopped Docker, because socket activation would start it. When Docker runs
-    // again, `requeue_and_free_ips_on_connect` frees the addresses.
+    // again, `catch_up_after_engine_connects` frees the addresses.
     if *cleanup == DockerCleanupTask::Addresses
         && mirrored_network::running_docker_sockets(&shared.engines).next().is_none()
     {
@@ -116,7 +116,10 @@ pub(super) fn probe_and_resync_engine(
 
     let ctx = shared.open_write_context(Some(socket))?;
     if is_running {
-        shared.flush_context(&ctx, resync_and_free_unclaimed(shared, &ctx, socket))
+        shared.refresh_local_copy_and_log_warnings(
+            &ctx,
+            queue_syncs_and_free_unused_endpoints(shared, &ctx, socket),
+        )
     } else {
         Ok(WorkOutcome::Done)
     }
@@ -124,7 +127,7 @@ pub(super) fn probe_and_resync_engine(
 
 /// Queues a sync for each container whose records differ from Docker's list, and frees the links
 /// and addresses that no container has taken.
-fn resync_and_free_unclaimed(
+fn queue_syncs_and_free_unused_endpoints(
     shared: &AgentSharedResources,
     ctx: &Context,
     socket: &Path,
@@ -140,25 +143,32 @@ fn resync_and_free_unclaimed(
     }
     // Soon after a reboot, links may be freed but addresses are kept.
     let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
-    let next_check =
-        shared.docker.free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
+    let next_check = shared.docker.free_unclaimed_endpoints_and_addresses(
+        ctx,
+        socket,
+        differences.unclaimed,
+        keeps_addresses,
+    )?;
     Ok(next_check.map_or(WorkOutcome::Done, WorkOutcome::Again))
 }
 
 /// Returns how much longer removed containers keep their addresses because of a reboot.
 pub(super) fn remaining_boot_address_grace(shared: &AgentSharedResources) -> Option<Duration> {
     let is_new_boot = shared.docker.boot.is_new.load(Ordering::Relaxed);
-    shared.memory.boot.remaining_grace(is_new_boot)
+    shared.memory.boot.remaining_address_grace_after_boot(is_new_boot)
 }
 
 /// Runs after connecting to an engine. Requeues the postponed work, and frees the addresses of
 /// containers that were removed meanwhile, so that new containers can use them.
-pub(super) fn requeue_and_free_ips_on_connect(
+pub(super) fn catch_up_after_engine_connects(
     shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
     // The engine may have restarted, so have the DNS server reload all containers.
-    agent::connect_and_write_dns_request(&shared.settings.state_dir, &DnsControlRequest::FollowAll);
+    agent::send_dns_control_request_no_wait(
+        &shared.settings.state_dir,
+        &DnsControlRequest::FollowAll,
+    );
     for key in std::mem::take(&mut *lock_ignoring_poison(&shared.memory.docker.postponed)) {
         shared.inbox.add(key, Duration::ZERO);
     }
@@ -178,13 +188,13 @@ pub(super) fn requeue_and_free_ips_on_connect(
     let at_once = true;
     let result = address_owner::free_or_retain_unused_addresses(&ctx, &previously_unused, at_once);
     // Ignore a failure: `WorkKey::Engine` repeats this later, and reports errors.
-    let _ = shared.flush_context(&ctx, result);
+    let _ = shared.refresh_local_copy_and_log_warnings(&ctx, result);
     Ok(WorkOutcome::Done)
 }
 
 /// Syncs the records of a container's links and addresses with Docker, or postpones that if the
 /// engine is not running.
-pub(super) fn sync_or_postpone_endpoints(
+pub(super) fn sync_docker_endpoints_or_postpone(
     shared: &AgentSharedResources,
     socket: &Path,
     container: &str,
@@ -203,7 +213,7 @@ pub(super) fn sync_or_postpone_endpoints(
     }
 
     let sync_result = sync_container_endpoints(shared, &ctx, container, hint);
-    match shared.flush_context(&ctx, sync_result) {
+    match shared.refresh_local_copy_and_log_warnings(&ctx, sync_result) {
         Ok(()) => {}
         // The container has been removed.
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -265,7 +275,7 @@ pub(super) fn warn_of_ineffective_labels(
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
-    if shared.probe_engine_or_queue_recheck(socket)
+    if shared.check_engine_usable_or_queue_probe(socket)
         && let Ok(ctx) = shared.open_read_context(Some(socket))
     {
         let warnings = find_ineffective_label_warnings(&ctx, container);
@@ -286,7 +296,7 @@ pub(super) fn free_removed_container_ips(
     }
 
     // A stopped or hung engine is skipped. The full check after its return catches up.
-    if shared.probe_engine_or_queue_recheck(socket) {
+    if shared.check_engine_usable_or_queue_probe(socket) {
         let ctx = shared.open_write_context(Some(socket))?;
         let reservations = address_owner::list_reservations_of_container(&ctx, container)?;
         if !reservations.is_empty()
@@ -294,7 +304,10 @@ pub(super) fn free_removed_container_ips(
         {
             return Ok(WorkOutcome::Again(remaining));
         }
-        shared.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, reservations))?;
+        shared.refresh_local_copy_and_log_warnings(
+            &ctx,
+            address_owner::free_or_pass_to_successor(&ctx, reservations),
+        )?;
     }
     Ok(WorkOutcome::Done)
 }
@@ -307,13 +320,15 @@ fn engines_for_mirrored_networks(shared: &AgentSharedResources) -> Vec<&PathBuf>
         return Vec::new();
     }
     mirrored_network::running_docker_sockets(&shared.engines)
-        .filter(|socket| shared.probe_engine_or_queue_recheck(socket))
+        .filter(|socket| shared.check_engine_usable_or_queue_probe(socket))
         .collect()
 }
 
 /// Joins new Docker networks with the `tenant` option to their tenants, and forgets those that are
 /// gone from Docker.
-pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn sync_docker_networks_with_tenant_option(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
     if engines_for_mirrored_networks(shared).is_empty() {
         return Ok(WorkOutcome::Done);
     }
@@ -332,7 +347,9 @@ pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Re
 /// Removes the tenant networks that no Docker network on any host declares any more. A quick read
 /// first finds out whether there are any.
 pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    match shared.open_read_context(None).and_then(|ctx| docker_declared::find_unused_networks(&ctx))
+    match shared
+        .open_read_context(None)
+        .and_then(|ctx| docker_declared::find_unused_auto_removable_networks(&ctx))
     {
         Ok(unused) if !unused.is_empty() => {
             run_store_write_unless_paused(shared, docker_declared::remove_unused_networks)
@@ -353,7 +370,10 @@ fn run_store_write_unless_paused(
         return Ok(paused);
     }
 
-    match shared.open_write_context(None).and_then(|ctx| shared.flush_context(&ctx, change(&ctx))) {
+    match shared
+        .open_write_context(None)
+        .and_then(|ctx| shared.refresh_local_copy_and_log_warnings(&ctx, change(&ctx)))
+    {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
         }
@@ -376,7 +396,7 @@ pub(super) fn queue_drifted_mirrored_networks(
             names => names?,
         };
         for name in names {
-            shared.inbox.add_in_background(WorkKey::MirroredNetwork(name));
+            shared.inbox.enqueue_with_lowest_priority(WorkKey::MirroredNetwork(name));
         }
     }
     Ok(WorkOutcome::Done)
@@ -395,9 +415,10 @@ pub(super) fn sync_mirrored_network(
         }
 
         let ctx = shared.open_write_context(None)?;
-        match shared
-            .flush_context(&ctx, mirrored_network::sync_mirrored_network(&ctx, socket, name))
-        {
+        match shared.refresh_local_copy_and_log_warnings(
+            &ctx,
+            mirrored_network::sync_mirrored_network(&ctx, socket, name),
+        ) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
             }
@@ -406,7 +427,8 @@ pub(super) fn sync_mirrored_network(
     }
 
     // Warn about a conflict once, and withdraw the warning when the conflict is gone.
-    let problem = name_conflict.and_then(mirrored_network::NameConflict::into_lasting_problem);
+    let problem =
+        name_conflict.and_then(mirrored_network::NameConflict::into_report_if_managed_network);
     if let Some(text) = agent::replace_active_warnings(&format!("network {name}"), problem) {
         shared.reporter.warn(&text);
     }

@@ -101,17 +101,17 @@ impl AgentLivenessLease {
             cache: ctx.records.config().cache.clone(),
             boot_id: ctx.boot_id().ok()?.to_owned(),
             handled_restore_time: ctx
-                .fabric_overlay()
+                .local_fabric_overlay_config()
                 .map(|_| ctx.records.last_handled_restore_time()),
             remote: store_config,
             services,
         };
-        let fence = ctx.records.removal_fence();
+        let fence = ctx.records.build_removed_host_write_guard();
         let (result_tx, result_rx) = mpsc::channel();
 
         std::thread::spawn(move || {
             let mut session = lock_ignoring_poison(&session);
-            let result = session.renew_and_publish(&renewal, fence);
+            let result = session.renew_lease_and_publish_services(&renewal, fence);
             if result.is_err() {
                 // Reconnect next time, because the store's members may have changed.
                 session.kv = None;
@@ -162,7 +162,11 @@ impl LeaseSession {
     /// Renews the lease, and writes the agent's key and the announced `services` under it. Writes
     /// nothing while this host has yet to republish after a store restore, or while an agent from
     /// another boot holds the key.
-    fn renew_and_publish(&mut self, renewal: &Renewal, fence: Option<RemovalFence>) -> Result<()> {
+    fn renew_lease_and_publish_services(
+        &mut self,
+        renewal: &Renewal,
+        fence: Option<RemovalFence>,
+    ) -> Result<()> {
         let kv = match &mut self.kv {
             Some(kv) => kv,
             slot => slot.insert(renewal.open_store(fence)?),
@@ -182,7 +186,8 @@ impl LeaseSession {
 
         // Write the agent's key if this lease does not have it yet, or if it must be rewritten. If
         // that is not possible now, announce no services either.
-        let is_key_written = self.published.is_some() && !renewal.is_key_lost_or_probed(agent_key);
+        let is_key_written =
+            self.published.is_some() && !renewal.needs_agent_key_rewrite(agent_key);
         if !is_key_written
             && !renewal.try_write_agent_key(&**kv, self.lease, agent_key, agent_value)?
         {
@@ -203,19 +208,21 @@ impl Renewal {
     /// `fence` stops the writes of a removed host.
     fn open_store(&self, fence: Option<RemovalFence>) -> Result<Box<dyn Kv>> {
         let no_prefix = "";
-        let last_write_key = self.with_prefix(&keys::agent_last_write_key(&self.host));
+        let last_write_key = self.with_prefix(&keys::host_last_non_record_write_key(&self.host));
         let kv = self.remote.access.open_store(no_prefix, last_write_key)?;
-        Ok(RemovalFence::wrap_store(fence, kv, &self.remote.prefix))
+        Ok(RemovalFence::wrap_store_to_block_removed_host(fence, kv, &self.remote.prefix))
     }
 
     /// Returns whether the cache shows that the agent's key was deleted, or that another boot of this
     /// host has asked whether this agent still runs. Either calls for rewriting the key.
-    fn is_key_lost_or_probed(&self, key: &[u8]) -> bool {
+    fn needs_agent_key_rewrite(&self, key: &[u8]) -> bool {
         let Some(cache) = self.cache.as_ref().filter(|cache| cache.is_current()) else {
             return false;
         };
-        cache.read_contents(|contents: &CacheContents| {
-            contents.get(key).is_none_or(|current| decode_agent(key, &current).is_probed)
+        cache.with_read_locked_contents(|contents: &CacheContents| {
+            contents
+                .get(key)
+                .is_none_or(|current| decode_agent_record_or_default(key, &current).is_probed)
         })
     }
 
@@ -229,7 +236,7 @@ impl Renewal {
         value: &[u8],
     ) -> Result<bool> {
         // Other hosts take the key as the sign that this host has republished its records.
-        if self.has_unhandled_restore(kv)? {
+        if self.must_republish_after_store_restore(kv)? {
             return Ok(false);
         }
 
@@ -237,7 +244,7 @@ impl Renewal {
         // whether it still runs, and reports or removes it.
         let current = kv.get(&self.with_prefix(key))?;
         if let Some(current) = &current
-            && decode_agent(key, &current.value).is_from_other_boot(&self.boot_id)
+            && decode_agent_record_or_default(key, &current.value).is_from_other_boot(&self.boot_id)
         {
             return Ok(false);
         }
@@ -248,12 +255,12 @@ impl Renewal {
             self.with_prefix(key),
             current.map_or(0, |current| current.mod_revision),
         );
-        let put = Op::put_leased(self.with_prefix(key), value.to_vec(), lease);
+        let put = Op::put_op_with_lease(self.with_prefix(key), value.to_vec(), lease);
         Ok(kv.txn(&Txn::when([unchanged]).then([put]))?.succeeded)
     }
 
     /// Returns whether the store was restored, and this host has yet to republish its records.
-    fn has_unhandled_restore(&self, kv: &dyn Kv) -> Result<bool> {
+    fn must_republish_after_store_restore(&self, kv: &dyn Kv) -> Result<bool> {
         let Some(handled_restore_time) = self.handled_restore_time else {
             return Ok(false);
         };
@@ -274,7 +281,7 @@ fn keep_lease_alive(kv: &dyn Kv, lease: LeaseId) -> Result<bool> {
 }
 
 /// Decodes an agent's record. One that cannot be decoded counts as the default record.
-fn decode_agent(key: &[u8], value: &[u8]) -> AgentRecord {
+fn decode_agent_record_or_default(key: &[u8], value: &[u8]) -> AgentRecord {
     decode(key, value).unwrap_or_default()
 }
 
@@ -293,7 +300,7 @@ fn publish_service_changes(
         let key = service_announcement::etcd_naming_endpoint_key(name, &address, lease);
         if services.contains(service) {
             let value = service_announcement::etcd_naming_endpoint_json(&address);
-            kv.txn(&Txn::unconditional([Op::put_leased(key, value, lease)]))?;
+            kv.txn(&Txn::unconditional([Op::put_op_with_lease(key, value, lease)]))?;
             published.insert(service.clone());
         } else {
             kv.txn(&Txn::unconditional([Op::delete(key)]))?;

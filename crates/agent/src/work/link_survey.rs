@@ -14,7 +14,10 @@ use netpipe_sys::snapshot;
 
 pub(super) const SURVEYED_KINDS: [ObjectKind; 2] = [ObjectKind::Bridge, ObjectKind::Tunnel];
 
-fn topics_when_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> Vec<WatchKey> {
+fn list_watch_topics_of_in_sync_object(
+    ctx: &Context,
+    object: &dyn ReconciledObject,
+) -> Vec<WatchKey> {
     let mut topics = object.watch_keys(ctx);
     topics.retain(|topic| *topic != WatchKey::Routing);
     // A deleted address is repaired at once, even while changing routes throttle the survey.
@@ -27,7 +30,7 @@ fn topics_when_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> Vec<Watc
 }
 
 /// Called when an object's check has found nothing to do.
-pub(super) fn leave_routing_to_survey(
+pub(super) fn move_routing_watch_to_bulk_check(
     shared: &AgentSharedResources,
     ctx: &Context,
     id: &ObjectId,
@@ -36,13 +39,13 @@ pub(super) fn leave_routing_to_survey(
     if SURVEYED_KINDS.contains(&id.kind) {
         // Other repairs wait for a survey, so it follows the routing only once it has an object.
         shared.subscribe_key_to_topics(WorkKey::Kind(id.kind), vec![WatchKey::Routing]);
-        let topics = topics_when_in_sync(ctx, object);
+        let topics = list_watch_topics_of_in_sync_object(ctx, object);
         shared.subscribe_key_to_topics(WorkKey::Object(id.clone()), topics);
     }
 }
 
 /// Queues those of the `objects` that are new or differ from the host, and those that are gone.
-pub(super) fn queue_unsettled_objects(
+pub(super) fn queue_new_drifted_or_deleted_objects(
     shared: &AgentSharedResources,
     ctx: &Context,
     kind: ObjectKind,
@@ -55,7 +58,10 @@ pub(super) fn queue_unsettled_objects(
     for object in objects {
         let key = WorkKey::Object(ObjectId { kind, key: object.unique_key() });
         gone.remove(&key);
-        if shared.inbox.has_subscription(&key, &topics_when_in_sync(ctx, &**object)) {
+        if shared.inbox.is_subscribed_to_exactly_these_topics(
+            &key,
+            &list_watch_topics_of_in_sync_object(ctx, &**object),
+        ) {
             settled.push((key, object));
         } else {
             shared.inbox.add(key, Duration::ZERO);

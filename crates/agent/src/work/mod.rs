@@ -75,12 +75,12 @@ pub struct AgentSharedResources {
     pub docker: Arc<DockerDriver>,
     pub discovery: Arc<DiscoveryServer>,
     pub ovsdb_watchers: OvsdbWatchers,
-    pub memory: CrossRunWorkMemory,
+    pub memory: StateKeptBetweenWorkRuns,
 }
 
 /// State that one run leaves for later runs. None of it needs to survive a restart.
 #[derive(Default)]
-pub struct CrossRunWorkMemory {
+pub struct StateKeptBetweenWorkRuns {
     /// Held while the shared store is unreachable, to signal the outage to other processes.
     store_outage_marker: Mutex<Option<PidFileLock>>,
     /// The time since which the cache's watch has been failing although the store responds.
@@ -120,7 +120,7 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     }
 
     fn report_health_change(&self, key: WorkKey, subject: WorkSubject, change: WorkHealthChange) {
-        self.reporter.record_health_change(key, &subject, change);
+        self.reporter.record_work_problem_or_recovery(key, &subject, change);
     }
 }
 
@@ -184,7 +184,7 @@ impl AgentSharedResources {
     pub fn dispatch(&self, key: &WorkKey) -> (WorkSubject, WorkOutcome) {
         let mut subject = describe_work_key(key);
         let outcome = match key {
-            WorkKey::All => Ok(self.queue_full_pass()),
+            WorkKey::All => Ok(self.queue_checks_of_everything()),
             WorkKey::Kind(kind) => self.queue_objects_of_kind(*kind),
             WorkKey::Object(id) => object_repair::reconcile_one_object(self, id, &mut subject),
             WorkKey::Lists(owner) => {
@@ -193,26 +193,28 @@ impl AgentSharedResources {
             WorkKey::RouterPort(tenant, netns, link) => {
                 Ok(object_repair::queue_router_if_port_differs(self, tenant, *netns, *link))
             }
-            WorkKey::BridgeMtus => bridge_mtus::queue_owners_of_narrow_ports(self),
+            WorkKey::BridgeMtus => bridge_mtus::queue_owners_of_low_mtu_bridge_ports(self),
             WorkKey::Settings => settings::restart_agent_if_changed(self),
             WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
             WorkKey::Store => self.resync_with_store(ELECTION_TIMEOUT),
             WorkKey::Engine(socket) => docker::probe_and_resync_engine(self, socket),
-            WorkKey::Connected(socket) => docker::requeue_and_free_ips_on_connect(self, socket),
-            WorkKey::Endpoints(socket, id) => docker::sync_or_postpone_endpoints(self, socket, id),
+            WorkKey::Connected(socket) => docker::catch_up_after_engine_connects(self, socket),
+            WorkKey::Endpoints(socket, id) => {
+                docker::sync_docker_endpoints_or_postpone(self, socket, id)
+            }
             WorkKey::Labels(socket, id) => {
                 Ok(docker::warn_of_ineffective_labels(self, socket, id.as_deref()))
             }
             WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
             WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
-            WorkKey::NameClaims => name_claims::claim_names_of_attached(self),
+            WorkKey::NameClaims => name_claims::claim_dns_names_of_attached_containers(self),
             WorkKey::UnusedNames => name_claims::release_unused_names(self),
             WorkKey::HookedProjects => compose_hooks::queue_projects_with_hooks(self),
             WorkKey::Hooks(project) => compose_hooks::apply_project_hooks(self, project),
             WorkKey::Idle(tenant) => object_repair::remove_idle_router(self, tenant),
-            WorkKey::DeclaredNetworks => docker::sync_docker_declared_networks(self),
+            WorkKey::DeclaredNetworks => docker::sync_docker_networks_with_tenant_option(self),
             WorkKey::UnusedNetworks => docker::remove_unused_tenant_networks(self),
-            WorkKey::TunnelHosts => tunnel_hosts::note_hosts_and_queue_stale(self),
+            WorkKey::TunnelHosts => tunnel_hosts::record_peer_hosts_and_queue_tunnels(self),
             WorkKey::Ports => ports::save_and_bind_published_ports(self),
             WorkKey::UnusedPorts => ports::remove_ports_without_backends(self),
             WorkKey::MirroredNetworks => docker::queue_drifted_mirrored_networks(self),
@@ -224,8 +226,8 @@ impl AgentSharedResources {
                 discovery::register_labelled_discovery_clients(self, socket)
             }
             WorkKey::Discovery => discovery::refresh_store_outage_state(self),
-            WorkKey::Reboot => reboot_cleanup::stop_old_backends_if_rebooted(self),
-            WorkKey::StaleFlows => self.delete_stale_flows(),
+            WorkKey::Reboot => reboot_cleanup::clean_up_service_records_if_rebooted(self),
+            WorkKey::StaleFlows => self.finish_interrupted_conntrack_cleanups(),
             WorkKey::Presence => self.renew_heartbeat(),
             WorkKey::HostQuery(query) => Ok(self.respond_to_host_query(*query)),
         };
@@ -259,8 +261,8 @@ impl AgentSharedResources {
         }
     }
 
-    fn queue_full_pass(&self) -> WorkOutcome {
-        self.subscribe_full_pass_topics();
+    fn queue_checks_of_everything(&self) -> WorkOutcome {
+        self.watch_triggers_of_full_check();
 
         // Make the next scan for announced services cover all containers.
         lock_ignoring_poison(&self.memory.services.candidates).clear();
@@ -270,7 +272,7 @@ impl AgentSharedResources {
         // only systemd listens, because a query would start that engine.
         for socket in &self.engines {
             if !engine_status::is_only_systemd_listening(socket) {
-                crate::dns_name_claims::claim_stopped_compose_services(
+                crate::dns_name_claims::reserve_dns_names_of_stopped_services(
                     &self.settings.state_dir,
                     socket,
                 );
@@ -283,30 +285,36 @@ impl AgentSharedResources {
 
         // The checks of the objects report a store that cannot be read.
         if let Ok(ctx) = self.open_read_context(None) {
-            let _ = self.flush_context(&ctx, netpipe_host::ownership::note_links_in_use(&ctx));
+            let _ = self.refresh_local_copy_and_log_warnings(
+                &ctx,
+                netpipe_host::ownership::save_owners_of_links_in_use(&ctx),
+            );
         }
-        if let Err(error) = self.store_awaited_bridge_reports() {
+        if let Err(error) = self.write_awaited_bridge_reports_to_store() {
             tracing::info!(%error, "cannot record who carries the VLANs");
         }
         WorkOutcome::Again(FULL_PASS_INTERVAL)
     }
 
-    fn store_awaited_bridge_reports(&self) -> Result<()> {
+    fn write_awaited_bridge_reports_to_store(&self) -> Result<()> {
         let is_awaited = {
             let reader = self.open_read_context(None)?;
             let registry = reader.registry()?;
-            let (_, networks) = registry.networks_with_revision()?;
-            networks.iter().any(|(_, record)| registry.awaits_bridge_report(record))
+            let (_, networks) = registry.list_networks_with_store_revision()?;
+            networks.iter().any(|(_, record)| registry.awaits_this_hosts_vlan_bridge_report(record))
         };
         if !is_awaited {
             return Ok(());
         }
 
         let ctx = self.open_write_context(None)?;
-        self.flush_context(&ctx, netpipe_host::bridge::of_network::store_awaited_reports(&ctx))
+        self.refresh_local_copy_and_log_warnings(
+            &ctx,
+            netpipe_host::bridge::of_network::store_bridge_origin_in_waiting_networks(&ctx),
+        )
     }
 
-    fn subscribe_full_pass_topics(&self) {
+    fn watch_triggers_of_full_check(&self) {
         let state_dir = &self.settings.state_dir;
         // Also watch the files of the local store member: when a member takes over the store, the
         // cache may switch to it without any event.
@@ -358,7 +366,7 @@ impl AgentSharedResources {
 
     /// Finishes the conntrack cleanups that killed commands left behind. The kernel closes a killed
     /// command's journal file, which raises an event in the watched directory.
-    fn delete_stale_flows(&self) -> Result<WorkOutcome> {
+    fn finish_interrupted_conntrack_cleanups(&self) -> Result<WorkOutcome> {
         let directory = flow_cleanup_journal::create_journal_dir(&self.settings.state_dir)?;
         self.subscribe_key_to_topics(WorkKey::StaleFlows, vec![WatchKey::Directory(directory)]);
         flow_cleanup_journal::finish_abandoned_cleanups(
@@ -404,14 +412,14 @@ impl AgentSharedResources {
             Err(error) => return Err(error),
         };
         if link_survey::SURVEYED_KINDS.contains(&kind) {
-            link_survey::queue_unsettled_objects(
+            link_survey::queue_new_drifted_or_deleted_objects(
                 self,
                 &ctx,
                 kind,
                 &objects,
                 object_repair::is_in_sync,
             );
-            return self.flush_context(&ctx, Ok(WorkOutcome::Done));
+            return self.refresh_local_copy_and_log_warnings(&ctx, Ok(WorkOutcome::Done));
         }
 
         let keys = objects
@@ -420,7 +428,9 @@ impl AgentSharedResources {
         // The keys that were checked before include objects whose record is gone.
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
-                ObjectKind::Attachment | ObjectKind::Records => self.inbox.add_in_background(key),
+                ObjectKind::Attachment | ObjectKind::Records => {
+                    self.inbox.enqueue_with_lowest_priority(key)
+                }
                 _ => self.inbox.add(key, Duration::ZERO),
             }
         }
@@ -434,7 +444,7 @@ impl AgentSharedResources {
         // that it will report, or `None` if it cannot watch the path.
         let watched = topics.into_iter().filter_map(|topic| match topic {
             WatchKey::File(path) => self.watches.add_file(&path),
-            WatchKey::Directory(path) => self.watches.add_directory(&path),
+            WatchKey::Directory(path) => self.watches.watch_all_files_in_directory(&path),
             WatchKey::Switch(database) => {
                 self.ovsdb_watchers.ensure_watching(database.clone(), &self.inbox);
                 Some(WatchKey::Switch(database))
@@ -449,8 +459,10 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::RESTORE, engine)?;
         // Do not wait for a store that is known to be down, unless it may be back in a moment.
         if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
-            return self
-                .open_context(StoreAccessMode::restore_with_timeout(Duration::ZERO), engine);
+            return self.open_context(
+                StoreAccessMode::restore_access_mode_with_timeout(Duration::ZERO),
+                engine,
+            );
         }
         Ok(ctx)
     }
@@ -474,7 +486,11 @@ impl AgentSharedResources {
 
     /// Finishes a context that may have changed records: refreshes the local copy, logs warnings,
     /// and reports an outage. Returns `result` unchanged.
-    pub(super) fn flush_context<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
+    pub(super) fn refresh_local_copy_and_log_warnings<T>(
+        &self,
+        ctx: &Context,
+        result: Result<T>,
+    ) -> Result<T> {
         ctx.records.refresh_local_copy(&result);
         for warning in ctx.take_warnings() {
             self.reporter.warn(&warning);
@@ -488,7 +504,7 @@ impl AgentSharedResources {
     /// Returns whether the engine at `socket` may be queried, which requires that it runs and is
     /// not marked as silent (hung). Otherwise the caller skips its work or does without the engine.
     /// A full pass follows the engine's return. For a silent engine, queues a probe.
-    fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
+    fn check_engine_usable_or_queue_probe(&self, socket: &Path) -> bool {
         let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
             .contains(&canonical_socket_path(socket));
         if is_silent {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::AgentSharedResources;
 use crate::queue::WorkOutcome;
 use netpipe_attach::name_claims;
-use netpipe_attach::name_claims::release::{self, UnusedName, UnusedNameReason};
+use netpipe_attach::name_claims::release::{self, UnusedDnsNameClaim, UnusedNameClaimReason};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::Context;
 
@@ -17,10 +17,12 @@ const NAMELESS_GRACE: Duration = Duration::from_secs(5);
 
 /// When each name was first seen unused.
 #[derive(Default)]
-pub(super) struct UnusedNameTimes(Mutex<BTreeMap<UnusedName, Instant>>);
+pub(super) struct UnusedNameTimes(Mutex<BTreeMap<UnusedDnsNameClaim, Instant>>);
 
-pub(super) fn claim_names_of_attached(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    run_with_shared_store(shared, |ctx| {
+pub(super) fn claim_dns_names_of_attached_containers(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
+    run_only_if_store_is_shared(shared, |ctx| {
         name_claims::claim_names_of_attached_containers(ctx, &list_responding_engines(shared))?;
         Ok(WorkOutcome::Done)
     })
@@ -28,11 +30,11 @@ pub(super) fn claim_names_of_attached(shared: &AgentSharedResources) -> Result<W
 
 pub(super) fn release_unused_names(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     // This runs after most events of containers, so a host without claims only reads its cache.
-    if !shared.cache.may_have_name_claims() {
+    if !shared.cache.may_have_dns_name_claims() {
         return Ok(WorkOutcome::Done);
     }
 
-    run_with_shared_store(shared, |ctx| {
+    run_only_if_store_is_shared(shared, |ctx| {
         let unused = release::find_unused_names(ctx, &list_responding_engines(shared))?;
         let mut times = lock_ignoring_poison(&shared.memory.unused_names.0);
         times.retain(|name, _| unused.contains(name));
@@ -40,7 +42,7 @@ pub(super) fn release_unused_names(shared: &AgentSharedResources) -> Result<Work
         let mut outcome = WorkOutcome::Done;
         for name in unused {
             let since = *times.entry(name.clone()).or_insert_with(Instant::now);
-            if name.reason == UnusedNameReason::Removed || since.elapsed() >= NAMELESS_GRACE {
+            if name.reason == UnusedNameClaimReason::Removed || since.elapsed() >= NAMELESS_GRACE {
                 name.release(ctx)?;
                 times.remove(&name);
             } else {
@@ -53,13 +55,13 @@ pub(super) fn release_unused_names(shared: &AgentSharedResources) -> Result<Work
 
 fn list_responding_engines(shared: &AgentSharedResources) -> Vec<PathBuf> {
     let mut sockets = shared.engines.clone();
-    sockets.retain(|socket| shared.probe_engine_or_queue_recheck(socket));
+    sockets.retain(|socket| shared.check_engine_usable_or_queue_probe(socket));
     sockets
 }
 
 /// Runs `work` if the store is shared. An outage of the store or an engine only postpones it,
 /// because other keys report those.
-fn run_with_shared_store(
+fn run_only_if_store_is_shared(
     shared: &AgentSharedResources,
     work: impl FnOnce(&Context) -> Result<WorkOutcome>,
 ) -> Result<WorkOutcome> {
@@ -76,7 +78,7 @@ fn run_with_shared_store(
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
 
-    match shared.flush_context(&ctx, work(&ctx)) {
+    match shared.refresh_local_copy_and_log_warnings(&ctx, work(&ctx)) {
         Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => {
             Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
         }

@@ -51,17 +51,17 @@ pub(super) fn reconcile_one_object(
     // The usual comparison, `Skeleton`, reads the firewall chains that a router's attachments
     // share. `Full` also reads each attachment's own entries, or the ports of an attachment's bridge.
     if !shared.inbox.take_full_check_request(id) {
-        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
+        return compare_and_repair_object_at_depth(shared, id, subject, ComparisonDepth::Skeleton);
     }
 
-    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Full);
+    let outcome = compare_and_repair_object_at_depth(shared, id, subject, ComparisonDepth::Full);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
         shared.inbox.request_full_check(id);
     }
     outcome
 }
 
-fn compare_to_depth_and_repair_one(
+fn compare_and_repair_object_at_depth(
     shared: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
@@ -74,7 +74,7 @@ fn compare_to_depth_and_repair_one(
     let read_ctx = shared.open_read_context(None)?;
     let Some(object) = id.load_object(&read_ctx)? else {
         shared.inbox.unsubscribe(&key);
-        dhcp_renewal::queue_if_using_dhcp(shared, id, None);
+        dhcp_renewal::queue_lease_check_if_using_dhcp(shared, id, None);
         return Ok(WorkOutcome::Done);
     };
 
@@ -90,27 +90,31 @@ fn compare_to_depth_and_repair_one(
         subject.owner = Some(record.owner.clone());
         engine_sockets = attachment_engine_sockets(&read_ctx, record);
         let may_query_engines =
-            engine_sockets.iter().all(|socket| shared.probe_engine_or_queue_recheck(socket));
+            engine_sockets.iter().all(|socket| shared.check_engine_usable_or_queue_probe(socket));
         // An engine is unavailable, so the comparison has to wait. A dead container must still stop
         // getting its service's traffic.
         if !may_query_engines {
             mark_dead_backend_stopped(shared, &read_ctx, record)?;
             return Ok(WorkOutcome::Done);
         }
-        watch_and_detect_dead_namespace(shared, &read_ctx, record, has_new_subscription)?;
+        watch_netns_and_mark_stopped_if_gone(shared, &read_ctx, record, has_new_subscription)?;
     }
 
-    let Some((action, diff)) =
-        shared.flush_context(&read_ctx, diff_and_choose_action(&read_ctx, &*object, depth))?
+    let Some((action, diff)) = shared.refresh_local_copy_and_log_warnings(
+        &read_ctx,
+        diff_and_choose_action(&read_ctx, &*object, depth),
+    )?
     else {
-        link_survey::leave_routing_to_survey(shared, &read_ctx, id, &*object);
+        link_survey::move_routing_watch_to_bulk_check(shared, &read_ctx, id, &*object);
         let delay = object.recheck_delay(&read_ctx);
         return Ok(delay.map_or(WorkOutcome::Done, WorkOutcome::Again));
     };
 
     // The container's state is unknown. If a hung engine is the cause, the engine is reported
     // instead of this object.
-    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engine_sockets) {
+    if diff.remedy == Some(DriftRemedy::Unknown)
+        && probe_engines_and_queue_check_if_hung(shared, &engine_sockets)
+    {
         return Ok(WorkOutcome::Done);
     }
     // A repair would not help with a difference that the agent only reports.
@@ -129,10 +133,10 @@ fn compare_to_depth_and_repair_one(
         }
     }
 
-    act_when_undisturbed(shared, id, &*object, depth, action, subject)
+    repair_or_prune_unless_busy_or_paused(shared, id, &*object, depth, action, subject)
 }
 
-fn watch_and_detect_dead_namespace(
+fn watch_netns_and_mark_stopped_if_gone(
     shared: &AgentSharedResources,
     reader: &Context,
     record: &AttachmentRecord,
@@ -148,7 +152,7 @@ fn watch_and_detect_dead_namespace(
     watch_attachment_namespaces(shared, reader, record)
 }
 
-fn act_when_undisturbed(
+fn repair_or_prune_unless_busy_or_paused(
     shared: &AgentSharedResources,
     id: &ObjectId,
     object: &dyn ReconciledObject,
@@ -189,7 +193,7 @@ fn act_when_undisturbed(
     }
 
     let result = recheck_then_repair_or_prune(shared, &ctx, id, depth, action, subject);
-    shared.flush_context(&ctx, result)
+    shared.refresh_local_copy_and_log_warnings(&ctx, result)
 }
 
 fn docker_endpoint_record(object: &dyn ReconciledObject) -> Option<&AttachmentRecord> {
@@ -209,7 +213,7 @@ fn sync_with_docker_before_repair(
         Err(error) if error.kind() == ErrorKind::Unreachable => Err(error),
         // Ignore other errors: a single link's failure is reported by the container's own check.
         synced => {
-            drop(shared.flush_context(ctx, synced));
+            drop(shared.refresh_local_copy_and_log_warnings(ctx, synced));
             Ok(true)
         }
     }
@@ -221,7 +225,7 @@ fn is_container_attachment(record: &AttachmentRecord) -> bool {
 
 /// Returns the action for a difference, or `None` if nothing should be done for now. `record` is
 /// `None` unless the object is an attachment.
-fn action_for_remedy(
+fn choose_reconcile_action_for_diff(
     diff: &ObjectDiff,
     record: Option<&AttachmentRecord>,
     boot_id: &str,
@@ -270,7 +274,8 @@ fn action_for_gone_target(record: &AttachmentRecord, boot_id: &str) -> Option<Re
 }
 
 fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
-    let mut ends: Vec<_> = record.peer_view().into_iter().chain([record.clone()]).collect();
+    let mut ends: Vec<_> =
+        record.attachment_seen_from_veth_peer().into_iter().chain([record.clone()]).collect();
     // Keep the ends whose engine netpipe asks. A container that an engine other than Docker
     // connected through a plugin call is found by its namespace's path, `sandbox`, instead.
     ends.retain(|end| {
@@ -292,10 +297,10 @@ fn watch_attachment_namespaces(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    for end in record.peer_view().iter().chain([record]) {
+    for end in record.attachment_seen_from_veth_peer().iter().chain([record]) {
         // The `None` says that the namespace is no router.
         if !end.is_host_target()
-            && !shared.watches.has_namespace(end.netns_cookie)
+            && !shared.watches.is_watching_netns(end.netns_cookie)
             && let Ok(Some(resolved_target)) =
                 target_state::query_for_record(ctx, end).map(|state| state.into_resolved())
         {
@@ -321,9 +326,9 @@ fn mark_dead_backend_stopped(
     }
     // A watched namespace exists. Otherwise search for it by its kernel ID, which is valid within
     // one boot.
-    let has_netns = shared.watches.has_namespace(record.netns_cookie)
+    let has_netns = shared.watches.is_watching_netns(record.netns_cookie)
         || (record.boot_id == reader.boot_id()?
-            && reader.find_netns_path(record.netns_cookie).is_some());
+            && reader.find_netns_path_by_cookie(record.netns_cookie).is_some());
     if has_netns {
         return Ok(());
     }
@@ -335,7 +340,7 @@ fn mark_dead_backend_stopped(
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
         let written =
             backend::record_health_and_sync_router(&ctx, &record.owner, BackendHealth::Stopped);
-        shared.flush_context(&ctx, written)?;
+        shared.refresh_local_copy_and_log_warnings(&ctx, written)?;
     }
     Ok(())
 }
@@ -350,7 +355,8 @@ fn diff_and_choose_action(
     checker.lists_bridge_ports = matches!(depth, ComparisonDepth::Full);
     let diff = netpipe_reconcile::compare_object_with_host(&mut checker, object)?;
 
-    let action = action_for_remedy(&diff, object.attachment_record(), ctx.boot_id()?);
+    let action =
+        choose_reconcile_action_for_diff(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
@@ -386,9 +392,9 @@ fn watch_netns_and_queue_related_checks(
         shared.watches.add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
     }
 
-    dhcp_renewal::queue_if_using_dhcp(shared, id, object.attachment_record());
+    dhcp_renewal::queue_lease_check_if_using_dhcp(shared, id, object.attachment_record());
     if let Some(tenant) = tenant
-        && reader.fabric_overlay().is_some()
+        && reader.local_fabric_overlay_config().is_some()
     {
         shared.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
     }
@@ -397,7 +403,10 @@ fn watch_netns_and_queue_related_checks(
 
 /// Probes `engines`, and returns whether one of them fails the probe. That engine's check is
 /// queued, so that it is reported as one problem, instead of one per container.
-fn report_hung_engine(shared: &AgentSharedResources, engines: &[PathBuf]) -> bool {
+fn probe_engines_and_queue_check_if_hung(
+    shared: &AgentSharedResources,
+    engines: &[PathBuf],
+) -> bool {
     for socket in engines {
         let socket = canonical_socket_path(socket);
         if docker::probe_and_mark_hung_engine(shared, &socket).is_err() {
@@ -421,13 +430,14 @@ fn remaining_prune_grace(
         object.attachment_record().is_some_and(|record| record.boot_id != boot_id);
     let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
     // After the usual grace period, a longer one may apply because the host has just booted.
-    Ok(remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot)))
+    Ok(remaining
+        .or_else(|| shared.memory.boot.remaining_address_grace_after_boot(is_from_earlier_boot)))
 }
 
 /// Waits for running commands, then returns whether the object still has the same difference. The
 /// comparison cannot hold the commands' locks, because an engine that it queries may be waiting for
 /// those locks.
-fn wait_and_confirm_diff(
+fn wait_for_commands_and_confirm_drift(
     ctx: &Context,
     id: &ObjectId,
     depth: ComparisonDepth,
@@ -449,7 +459,7 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
     let Some(local_end) = object.attachment_record() else {
         return Ok(false);
     };
-    let Some(peer_end) = local_end.peer_view() else {
+    let Some(peer_end) = local_end.attachment_seen_from_veth_peer() else {
         return Ok(false);
     };
 
@@ -488,7 +498,7 @@ fn recheck_then_repair_or_prune(
     };
     // Before repairing, make sure that the difference was not a command's work in progress.
     if planned_action == ReconcileAction::Repair
-        && !wait_and_confirm_diff(ctx, id, depth, &*object, &diff)?
+        && !wait_for_commands_and_confirm_drift(ctx, id, depth, &*object, &diff)?
     {
         return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
     }
@@ -497,7 +507,7 @@ fn recheck_then_repair_or_prune(
     match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
         ReconcileAction::Wait => {
-            netpipe_reconcile::suspend_waiting_object(ctx, &*object, &diff)?;
+            netpipe_reconcile::set_ports_down_while_bridge_is_missing(ctx, &*object, &diff)?;
             Ok(WorkOutcome::Done)
         }
         // The other end's namespace still exists, and has only lost its name. Pruning would take a
@@ -507,7 +517,7 @@ fn recheck_then_repair_or_prune(
         }
         ReconcileAction::Prune | ReconcileAction::PruneAfterGrace => {
             if id.kind == netpipe_reconcile::ObjectKind::Claim {
-                for name in netpipe_topology::provider::undo_killed_edits(ctx)? {
+                for name in netpipe_topology::provider::roll_back_interrupted_service_edits(ctx)? {
                     let detail = format!("rolled back, the edit of {name} did not finish");
                     shared
                         .reporter
@@ -519,7 +529,7 @@ fn recheck_then_repair_or_prune(
         }
         ReconcileAction::Repair => {
             if let Err(error) = object.repair(ctx, &diff) {
-                return fail_if_repair_is_still_needed(ctx, id, depth, error);
+                return recheck_drift_after_failed_repair(ctx, id, depth, error);
             }
             let event = subject.build_event(AgentEventKind::Repaired, &differences);
             shared.reporter.emit_event(&event);
@@ -563,7 +573,7 @@ fn prune_and_report(
 
 /// Compares again after a repair has failed with `error`: the object may have been removed, or its
 /// target may have exited.
-fn fail_if_repair_is_still_needed(
+fn recheck_drift_after_failed_repair(
     ctx: &Context,
     id: &ObjectId,
     depth: ComparisonDepth,
@@ -582,7 +592,7 @@ pub(super) fn queue_routers_if_rules_outdated(
     shared: &AgentSharedResources,
     owner: &AttachmentId,
 ) -> WorkOutcome {
-    if has_rule_drift(shared, owner).unwrap_or(true) {
+    if has_router_access_or_service_drift(shared, owner).unwrap_or(true) {
         shared.inbox.add(WorkKey::Kind(netpipe_reconcile::ObjectKind::Router), Duration::ZERO);
     }
     WorkOutcome::Done
@@ -590,14 +600,17 @@ pub(super) fn queue_routers_if_rules_outdated(
 
 /// Returns whether the router's access lists or services differ from the record of the attachment
 /// `owner`. A record that is missing, or that a command is working on, counts as matching.
-fn has_rule_drift(shared: &AgentSharedResources, owner: &AttachmentId) -> Result<bool> {
+fn has_router_access_or_service_drift(
+    shared: &AgentSharedResources,
+    owner: &AttachmentId,
+) -> Result<bool> {
     let ctx = shared.open_read_context(None)?;
     let record = ctx.registry()?.attachment(owner)?;
     let Some(record) = record.filter(|record| !record.is_unfinished()) else {
         return Ok(false);
     };
     Ok(access::attachment_has_access_list_drift(&ctx, &record)?
-        || services::has_attachment_drift(&ctx, &record)?)
+        || services::service_table_differs_from_attachment(&ctx, &record)?)
 }
 
 /// Checks one changed link of a tenant's router against its record. If they differ, queues a check
@@ -631,7 +644,7 @@ pub(super) fn remove_idle_router(
         let ctx = shared.open_write_context(None)?;
         let force = false;
         let scope = ConvergeScope::UnusedRouter { tenant, force };
-        shared.flush_context(&ctx, netpipe_tenants::converge(&ctx, scope))?;
+        shared.refresh_local_copy_and_log_warnings(&ctx, netpipe_tenants::converge(&ctx, scope))?;
     }
     Ok(WorkOutcome::Done)
 }

@@ -29,12 +29,13 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
 
     let local_ports = LocalFabricPorts::read_for_host(&ctx)?;
-    let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
+    let host_is_connected =
+        !host_member::compare::list_attachments_of_host_itself(&ctx)?.is_empty();
     subscribe_to_firewall_if_needed(shared, &local_ports, host_is_connected);
     if local_ports.needs_nat_update {
         shared.inbox.add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
-    sync_reservation_sockets(shared, &ctx)?;
+    sync_sockets_reserving_published_ports(shared, &ctx)?;
 
     if host_is_connected
         && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty()
@@ -65,7 +66,10 @@ fn subscribe_to_firewall_if_needed(
 
 /// Binds a socket to each published port, which keeps other programs from taking it, and closes the
 /// sockets of ports that are no longer published.
-fn sync_reservation_sockets(shared: &AgentSharedResources, reader: &Context) -> Result<()> {
+fn sync_sockets_reserving_published_ports(
+    shared: &AgentSharedResources,
+    reader: &Context,
+) -> Result<()> {
     let cached_attachments = reader.registry()?.attachments_publishing_ports()?;
     if reservation_sockets::sockets_match_published_ports(reader, &cached_attachments)? {
         return Ok(());
@@ -92,6 +96,9 @@ pub(super) fn remove_ports_without_backends(shared: &AgentSharedResources) -> Re
     }
 
     let ctx = shared.open_write_context(None)?;
-    shared.flush_context(&ctx, fabric_port::release_and_close_unused_ports(&ctx))?;
+    shared.refresh_local_copy_and_log_warnings(
+        &ctx,
+        fabric_port::release_and_close_unused_ports(&ctx),
+    )?;
     Ok(WorkOutcome::Done)
 }

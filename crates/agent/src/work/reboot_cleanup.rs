@@ -22,21 +22,23 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 /// How often to recheck the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn clean_up_service_records_if_rebooted(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
     if !has_leftovers_of_previous_boot(&shared.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
     let ctx = shared.open_write_context(None)?;
-    shared.flush_context(&ctx, clean_up_previous_boot(&ctx))
+    shared.refresh_local_copy_and_log_warnings(&ctx, clean_up_previous_boot(&ctx))
 }
 
 /// Returns whether this host's hub still answers the other hosts' probes with "not ready".
-fn is_hub_not_ready(ctx: &Context) -> Result<bool> {
-    if ctx.fabric_overlay().is_none() {
+fn answers_probes_with_not_ready(ctx: &Context) -> Result<bool> {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(false);
     }
     match lookup::open_fabric_hub_netns(ctx)? {
-        Some(hub) => hub::compare::is_advertising_not_ready(&hub),
+        Some(hub) => hub::compare::does_hub_ttl_signal_not_ready(&hub),
         None => Ok(false),
     }
 }
@@ -45,14 +47,16 @@ fn has_leftovers_of_previous_boot(ctx: &Context) -> Result<bool> {
     // Only a drain that a shutdown began records a boot ID.
     let host_drain = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
     let is_drained_by_shutdown = host_drain.is_some_and(|drain| drain.boot.is_some());
-    Ok(is_drained_by_shutdown || has_stale_health(ctx)? || is_hub_not_ready(ctx)?)
+    Ok(is_drained_by_shutdown
+        || has_health_status_from_previous_boot(ctx)?
+        || answers_probes_with_not_ready(ctx)?)
 }
 
-fn has_stale_health(ctx: &Context) -> Result<bool> {
+fn has_health_status_from_previous_boot(ctx: &Context) -> Result<bool> {
     Ok(!readiness::has_no_stale_pre_reboot_health(ctx)?)
 }
 
-fn stop_old_backends(ctx: &Context, boot_id: &str) -> Result<()> {
+fn mark_previous_boot_backends_stopped(ctx: &Context, boot_id: &str) -> Result<()> {
     let is_old =
         |record: &AttachmentRecord| readiness::is_healthy_record_of_old_boot(record, boot_id);
     let records = ctx.registry()?.health_tracked_attachments()?;
@@ -76,11 +80,11 @@ fn stop_old_backends(ctx: &Context, boot_id: &str) -> Result<()> {
 /// the shutdown began.
 fn clean_up_previous_boot(ctx: &Context) -> Result<WorkOutcome> {
     let boot_id = ctx.boot_id()?;
-    stop_old_backends(ctx, boot_id)?;
-    if has_stale_health(ctx)? {
+    mark_previous_boot_backends_stopped(ctx, boot_id)?;
+    if has_health_status_from_previous_boot(ctx)? {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
-    if is_hub_not_ready(ctx)? {
+    if answers_probes_with_not_ready(ctx)? {
         netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
     }
 

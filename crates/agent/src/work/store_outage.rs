@@ -47,9 +47,10 @@ impl AgentSharedResources {
     /// Opens the store, and updates the agent's outage state. Opening a shared store also replays
     /// the changes that were made while it was unreachable.
     pub fn resync_with_store(&self, timeout: Duration) -> Result<WorkOutcome> {
-        let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
+        let ctx =
+            self.open_context(StoreAccessMode::restore_access_mode_with_timeout(timeout), None)?;
         back_up_cdi_file_or_warn(&ctx);
-        self.probe_store(&ctx)?;
+        self.probe_store_and_catch_up(&ctx)?;
         // The probe was served from the local copy of the records, so the outage goes on. The
         // cache's watch on the store is bound to be broken then, so its failure timer is reset.
         if let Some(outage) = ctx.records.outage_error() {
@@ -64,7 +65,7 @@ impl AgentSharedResources {
 
     /// Reads from the store, to see whether it responds. If a shared store does, also catches up
     /// with other hosts' changes, such as new networks.
-    fn probe_store(&self, ctx: &Context) -> Result<()> {
+    fn probe_store_and_catch_up(&self, ctx: &Context) -> Result<()> {
         // The list of bridges is not used: any read serves as the test.
         let read_result = ObjectKind::Bridge.list_objects(ctx);
 
@@ -75,9 +76,9 @@ impl AgentSharedResources {
         // may have changed meanwhile.
         } else if read_result.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
             self.update_cdi_devices(ctx);
-            ctx.records.queue_stale_copy_addresses();
+            ctx.records.queue_stale_copied_ips_for_refresh();
         }
-        self.flush_context(ctx, read_result)?;
+        self.refresh_local_copy_and_log_warnings(ctx, read_result)?;
         Ok(())
     }
 
@@ -97,7 +98,7 @@ impl AgentSharedResources {
         let has_been_restored = ctx.records.last_handled_restore_time() > 0;
         let lacks_agent_key =
             |contents: &CacheContents| contents.get(&keys::running_agent_key(&ctx.host)).is_none();
-        if has_been_restored && self.cache.read_contents(lacks_agent_key) {
+        if has_been_restored && self.cache.with_read_locked_contents(lacks_agent_key) {
             self.inbox.add(WorkKey::Presence, Duration::ZERO);
         }
     }

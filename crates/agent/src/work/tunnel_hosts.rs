@@ -9,7 +9,9 @@ use netpipe_base::Result;
 use netpipe_host::tunnel::hosts;
 use netpipe_reconcile::ObjectKind;
 
-pub(super) fn note_hosts_and_queue_stale(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn record_peer_hosts_and_queue_tunnels(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
     // The checks of the objects report a store that cannot be read.
     let reader = shared.open_read_context(None);
     let Ok(survey) = reader.and_then(|ctx| hosts::survey(&ctx)) else {
@@ -22,7 +24,7 @@ pub(super) fn note_hosts_and_queue_stale(shared: &AgentSharedResources) -> Resul
     }
     if survey.has_unnoted_hosts {
         let ctx = shared.open_write_context(None)?;
-        shared.flush_context(&ctx, hosts::note(&ctx))?;
+        shared.refresh_local_copy_and_log_warnings(&ctx, hosts::note(&ctx))?;
     }
     Ok(WorkOutcome::Done)
 }

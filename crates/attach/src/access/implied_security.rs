@@ -13,7 +13,7 @@ use netpipe_sys::link::Link;
 
 /// Plans what a change of the lists needs on the port, or fails if the port cannot be secured. A
 /// missing port gets its rules when it is created.
-pub(crate) fn plan_port_steps(
+pub(crate) fn plan_port_security_for_new_access_lists(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -34,7 +34,7 @@ pub(crate) fn plan_port_steps(
         port_security::reject_userspace_ovs(after, &bridge)?;
     }
     reject_securing_tc_filtered_port(&mut host, before, after)?;
-    update::host_side_update_steps(Some(before), after)
+    update::plan_host_side_attachment_update(Some(before), after)
 }
 
 pub(super) fn update_port(
@@ -42,7 +42,7 @@ pub(super) fn update_port(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
-    let steps = plan_port_steps(ctx, before, after)?;
+    let steps = plan_port_security_for_new_access_lists(ctx, before, after)?;
     if steps.is_empty() {
         return Ok(());
     }

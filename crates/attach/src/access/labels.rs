@@ -39,7 +39,7 @@ pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Res
     }
 
     let mut labels = resolved_target.labels.clone();
-    if labels.image_needing_label_check().is_some() {
+    if labels.image_id_if_labels_need_verifying().is_some() {
         let socket =
             resolved_target.engine.as_ref().map(|engine| ctx.resolve_engine_socket(engine));
         EngineClient::from_url(socket.as_deref())?
@@ -49,7 +49,7 @@ pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Res
 }
 
 /// Returns the lists of the container's labels, if the link had any lists of its own.
-pub(crate) fn read_lists_outlasting_link(
+pub(crate) fn read_access_lists_left_after_detach(
     ctx: &Context,
     target: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -64,7 +64,7 @@ pub(crate) fn read_lists_outlasting_link(
 
 /// Completes the lists from `--in` and `--out` with the lists from the container's labels. An
 /// option takes precedence over a label.
-pub fn merge_option_and_label_lists(
+pub fn merge_option_and_label_access_lists(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     option_lists: AccessLists,
@@ -72,7 +72,7 @@ pub fn merge_option_and_label_lists(
     let label_lists = read_access_lists(ctx, resolved_target)?;
     let lists = option_lists.with_defaults(label_lists.clone());
 
-    let own_label_lists = label_lists.without_image_lists();
+    let own_label_lists = label_lists.without_lists_from_image_labels();
     let lists_if_labels_won = own_label_lists.with_defaults(lists.clone());
     let overrides_label = lists_if_labels_won != lists;
     // Warn a user who typed the option, but not an engine that called netpipe.
@@ -90,7 +90,7 @@ pub fn merge_option_and_label_lists(
 /// list without a label is kept.
 ///
 /// Returns the stored record, or `None` if the container was not recreated or has no such labels.
-pub(crate) fn save_lists_of_recreated_container(
+pub(crate) fn save_label_access_lists_if_recreated(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -119,16 +119,17 @@ pub fn find_ineffective_label_warnings(
     let attachments = read_attachments_for_containers(ctx, &containers)?;
     let mut networks = NetworksByName::new();
     if !attachments.is_empty() {
-        networks.extend(ctx.registry()?.readable_networks()?);
+        networks.extend(ctx.registry()?.list_decodable_networks()?);
     }
 
     for container in &containers {
-        let id_filters = container_to_record_id_filters(container);
+        let id_filters = build_attachment_filters_for_container(container);
         let belongs_to_container =
             |link: &&AttachmentRecord| id_filters.iter().any(|id| id.matches(link));
         let links = Vec::from_iter(attachments.iter().filter(belongs_to_container).cloned());
 
-        let findings = check_container(ctx, &mut engine, &networks, container, &links)?;
+        let findings =
+            find_label_problems_of_container(ctx, &mut engine, &networks, container, &links)?;
         let is_clean = findings.mistakes.is_empty() && findings.notices.is_empty();
         // A container that is just stopping has lost its links, which would make every label look
         // ineffective.
@@ -173,12 +174,14 @@ fn read_attachments_for_containers(
 
     let registry = ctx.registry()?;
     match containers {
-        [container] => registry.find_attachments(&container_to_record_id_filters(container)),
+        [container] => {
+            registry.find_attachments(&build_attachment_filters_for_container(container))
+        }
         _ => Ok(registry.attachments()?.records),
     }
 }
 
-fn check_container(
+fn find_label_problems_of_container(
     ctx: &Context,
     engine: &mut EngineClient,
     networks: &NetworksByName,
@@ -189,9 +192,9 @@ fn check_container(
     let mut own_labels = container.labels.clone();
     if own_labels.keys().any(|name| is_netpipe_label_any_case(name)) {
         engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
-        add_label_problems(&mut findings, container, &own_labels, links);
+        collect_invalid_or_ignored_labels(&mut findings, container, &own_labels, links);
         findings.mistakes.extend(describe_invalid_announced_ports(&own_labels));
-        findings.mistakes.extend(compare_labels_with_links(
+        findings.mistakes.extend(describe_labels_not_applied_to_links(
             networks,
             container,
             own_labels.parse(),
@@ -219,7 +222,7 @@ fn is_netpipe_label_any_case(label: &str) -> bool {
 }
 
 /// `own_labels` are the container's labels without those inherited from its image.
-fn add_label_problems(
+fn collect_invalid_or_ignored_labels(
     findings: &mut LabelFindings,
     container: &ListedContainer,
     own_labels: &EngineLabels,
@@ -234,7 +237,7 @@ fn add_label_problems(
             findings.notices.extend(describe_label_ignored_by_links(name, own_labels, links));
             continue;
         };
-        if is_problem_a_mistake(name, container) {
+        if is_label_problem_severe(name, container) {
             findings.mistakes.push(problem);
         } else {
             findings.notices.push(problem);
@@ -242,15 +245,15 @@ fn add_label_problems(
     }
 }
 
-fn is_problem_a_mistake(name: &str, container: &ListedContainer) -> bool {
+fn is_label_problem_severe(name: &str, container: &ListedContainer) -> bool {
     let Some(definition) = LabelDefinition::find(name) else {
         return true;
     };
     is_access_list_label(name)
-        || (sets_services_or_ports(&definition) && container.labels.has_services_or_ports())
+        || (is_service_or_port_label(&definition) && container.labels.has_services_or_ports())
 }
 
-fn sets_services_or_ports(definition: &LabelDefinition) -> bool {
+fn is_service_or_port_label(definition: &LabelDefinition) -> bool {
     matches!(definition.value_kind, LabelValueKind::Services | LabelValueKind::Ports)
 }
 
@@ -284,7 +287,7 @@ fn describe_invalid_or_image_label(
 }
 
 /// Describes the error in a `netpipe.service` label that only announces ports, such as `db:abc`.
-/// `EngineLabels::parse` skips a label of that form, so `compare_labels_with_links` cannot see it.
+/// `EngineLabels::parse` skips a label of that form, so `describe_labels_not_applied_to_links` cannot see it.
 fn describe_invalid_announced_ports(own_labels: &EngineLabels) -> Option<String> {
     let value = own_labels.get(SERVICE_LABEL)?;
     if !value.contains(':') || declares_service_backend(own_labels) {
@@ -303,8 +306,8 @@ fn describe_label_ignored_by_links(
     links: &[AttachmentRecord],
 ) -> Option<String> {
     let definition = LabelDefinition::find(name)?;
-    // `compare_labels_with_links` covers access lists, services and ports.
-    if is_access_list_label(name) || sets_services_or_ports(&definition) {
+    // `describe_labels_not_applied_to_links` covers access lists, services and ports.
+    if is_access_list_label(name) || is_service_or_port_label(&definition) {
         return None;
     }
 
@@ -316,7 +319,7 @@ fn describe_label_ignored_by_links(
         return None;
     }
     let entry_points = Vec::from_iter(links.iter().map(classify_how_attached));
-    definition.no_effect_warning(&entry_points)
+    definition.warning_if_label_has_no_effect(&entry_points)
 }
 
 /// Docker applies `--mac-address` only to its own networks, and a container that uses a netpipe CDI
@@ -352,7 +355,7 @@ fn format_error_with_hints(error: &Error) -> String {
     [&[error.to_string()], error.hints()].concat().join("; ")
 }
 
-fn compare_labels_with_links(
+fn describe_labels_not_applied_to_links(
     networks: &NetworksByName,
     container: &ListedContainer,
     labels: ContainerLabels,
@@ -362,8 +365,8 @@ fn compare_labels_with_links(
     match labels.lists {
         Ok(lists) if lists.is_empty() => {}
         Ok(lists) => {
-            mistakes.extend(unenforced_list_warnings(container, &lists, links));
-            mistakes.extend(label_only_narrows_default_warning(networks, &lists, links));
+            mistakes.extend(unenforced_access_list_warnings(container, &lists, links));
+            mistakes.extend(label_capped_by_default_list_warning(networks, &lists, links));
             mistakes.extend(lists.lint_warnings());
         }
         Err(error) => mistakes.push(format_error_with_hints(&error)),
@@ -397,7 +400,9 @@ fn short_container_id(id: &str) -> &str {
 
 /// Returns the filters that find the attachments in a container's network namespace: by endpoint
 /// id, and by the id of the container that owns the namespace.
-fn container_to_record_id_filters(container: &ListedContainer) -> Vec<AttachmentFilter<'_>> {
+fn build_attachment_filters_for_container(
+    container: &ListedContainer,
+) -> Vec<AttachmentFilter<'_>> {
     // A container that was started with `--network container:<ID>` lives in that other container's
     // namespace, and so has that container's links.
     let owner = container.network_mode.strip_prefix("container:");
@@ -411,7 +416,7 @@ fn container_to_record_id_filters(container: &ListedContainer) -> Vec<Attachment
     ids.map(AttachmentFilter::AnyId).collect()
 }
 
-fn unenforced_list_warnings(
+fn unenforced_access_list_warnings(
     container: &ListedContainer,
     lists: &AccessLists,
     links: &[AttachmentRecord],
@@ -454,18 +459,18 @@ fn unenforced_list_warnings(
 ///
 /// That happens in a VLAN, or if the container's image has the same label, because the label can then
 /// only narrow the network's default list.
-fn label_only_narrows_default_warning(
+fn label_capped_by_default_list_warning(
     networks: &NetworksByName,
     lists: &AccessLists,
     links: &[AttachmentRecord],
 ) -> Option<String> {
     links.iter().find_map(|link| {
         let (name, network) = networks.get_key_value(link.network.as_ref()?)?;
-        if let Some(warning) = network.narrowed_list_warning(lists) {
+        if let Some(warning) = network.warning_if_network_narrows_outbound_list(lists) {
             return Some(warning);
         }
         let (key, effective_list) =
-            lists.narrowed_by_defaults(network.default_access_lists()).pop()?;
+            lists.describe_lists_narrowed_by_defaults(network.default_access_lists()).pop()?;
         Some(format!(
             "its image has the same label netpipe.{key}, which therefore only narrows the \
              default of network `{name}`, to `{effective_list}`; to replace the default, write \

@@ -38,10 +38,10 @@ pub fn set_access_lists_and_names(
     edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
-        let lists = prepare_lists_for_record(ctx, lists, before)?;
+        let lists = validate_and_normalize_access_lists(ctx, lists, before)?;
         after.set_own_access_lists(lists);
         // A refusal must come before the record is written.
-        implied_security::plan_port_steps(ctx, before, after)?;
+        implied_security::plan_port_security_for_new_access_lists(ctx, before, after)?;
         edit_names(after);
 
         let no_lock_to_hold = None;
@@ -71,12 +71,12 @@ pub fn set_access_lists(
 
 /// Returns the lists to store in `record`. Lists that differ from the record's are validated, and
 /// reduced to what applies to its network.
-fn prepare_lists_for_record(
+fn validate_and_normalize_access_lists(
     ctx: &Context,
     lists: AccessLists,
     record: &AttachmentRecord,
 ) -> Result<AccessLists> {
-    let lists = lists.with_host_default_deny(&record.owner.target);
+    let lists = lists.with_inbound_default_deny_if_host(&record.owner.target);
     if lists == record.own_access_lists() {
         return Ok(lists);
     }
@@ -84,7 +84,7 @@ fn prepare_lists_for_record(
     let network_name = record.network.as_ref();
     validate_access_lists(ctx, &lists, &record.to_link_config(), network_name)?;
     let network = load_network_for_access_lists(ctx, &lists, network_name)?;
-    Ok(record.applicable_lists(lists, network.as_ref()))
+    Ok(record.filter_enforceable_access_lists(lists, network.as_ref()))
 }
 
 /// Stores the Compose identity, such as the project, of a container that a plugin has connected. A
@@ -135,7 +135,7 @@ fn update_router_and_dns(
     let update_router = || {
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
         if before.own_access_lists() != after.own_access_lists() {
-            container_guard::sync_guard_if_running(ctx, after)?;
+            container_guard::sync_container_filter_if_running(ctx, after)?;
         }
         Ok(())
     };
@@ -185,29 +185,29 @@ pub struct AccessConfigWarning {
 ///
 /// Checks the lists of `target`, or, if that is `None`, the lists of this host's attachments and of
 /// all networks.
-pub fn unknown_client_warnings(
+pub fn find_unknown_access_list_name_warnings(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<AccessConfigWarning>> {
     let registry = ctx.registry()?;
-    let networks = registry.readable_networks()?;
+    let networks = registry.list_decodable_networks()?;
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
     records.retain(|record| target.is_none_or(|target| record.owner.target == *target));
 
-    let tenants_by_list = group_tenants_by_list(&networks, &records, target);
+    let tenants_by_list = group_tenants_by_inbound_access_list(&networks, &records, target);
     if tenants_by_list.is_empty() {
         return Ok(Vec::new());
     }
 
-    let names_by_tenant = read_client_names_by_tenant(&registry)?;
+    let names_by_tenant = read_access_list_names_by_tenant(&registry)?;
     // Most lists share their tenants, and collecting the clients for each would take quadratic time.
     let mut known_by_tenants = BTreeMap::new();
     let mut warnings = Vec::new();
     for (OwnedList { subject, list }, tenants) in tenants_by_list {
-        let known = known_by_tenants
-            .entry(tenants.clone())
-            .or_insert_with(|| KnownClients::in_tenants(&tenants, &names_by_tenant, &networks));
-        for client in find_unknown_clients(list, &tenants, known) {
+        let known = known_by_tenants.entry(tenants.clone()).or_insert_with(|| {
+            KnownClients::collect_client_names_in_tenants(&tenants, &names_by_tenant, &networks)
+        });
+        for client in find_unknown_names_in_inbound_list(list, &tenants, known) {
             warnings.push(AccessConfigWarning {
                 // Do not report a stopped container's name, such as `app`, as a misspelling of
                 // `api`.
@@ -239,7 +239,7 @@ struct OwnedList<'a> {
 ///
 /// A container's list applies in all of its tenants, and a client that it names needs to exist in
 /// only one of them. The networks' lists are included only without a `target`.
-fn group_tenants_by_list<'a>(
+fn group_tenants_by_inbound_access_list<'a>(
     networks: &'a [(NetworkName, NetworkSpec)],
     records: &'a [AttachmentRecord],
     target: Option<&Target>,
@@ -263,7 +263,7 @@ fn group_tenants_by_list<'a>(
 }
 
 /// Returns the names by which access lists can refer to the attachments of all hosts.
-fn read_client_names_by_tenant(
+fn read_access_list_names_by_tenant(
     registry: &Registry<'_>,
 ) -> Result<BTreeMap<TenantName, BTreeSet<String>>> {
     let local = registry.attachments()?;
@@ -273,7 +273,7 @@ fn read_client_names_by_tenant(
     for record in local.records.iter().chain(&remote.records) {
         if let Some(tenant) = &record.tenant {
             let tenant_names = names.entry(tenant.clone()).or_default();
-            tenant_names.extend(record.access_list_names());
+            tenant_names.extend(record.names_matched_by_access_lists());
         }
     }
     Ok(names)
@@ -308,7 +308,7 @@ struct KnownClients {
 }
 
 impl KnownClients {
-    fn in_tenants(
+    fn collect_client_names_in_tenants(
         tenants: &BTreeSet<&TenantName>,
         names_by_tenant: &BTreeMap<TenantName, BTreeSet<String>>,
         networks: &[(NetworkName, NetworkSpec)],
@@ -339,7 +339,7 @@ struct UnknownClient {
     is_likely_mistake: bool,
 }
 
-fn find_unknown_clients(
+fn find_unknown_names_in_inbound_list(
     list: &InboundList,
     tenants: &BTreeSet<&TenantName>,
     known: &KnownClients,

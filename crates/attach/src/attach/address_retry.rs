@@ -24,7 +24,7 @@ pub(super) enum ProbeTiming {
 /// - The pool was full, and abandoned addresses could be freed.
 ///
 /// The caller must hold no link lock: freeing an address may need that lock, and probes are slow.
-pub(super) fn finish_or_prepare_retry<T>(
+pub(super) fn accept_reservation_or_prepare_retry<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -34,21 +34,21 @@ pub(super) fn finish_or_prepare_retry<T>(
     match attempt {
         Ok(ReservationOutcome::Reserved(value)) => return Ok(Some(value)),
         Ok(ReservationOutcome::AddressInUse(conflict)) => {
-            fail_unless_conflict_is_retryable(ctx, request, *conflict)?;
+            reclaim_conflicting_ip_or_allow_retry(ctx, request, *conflict)?;
             open_target.auto_address_retries += 1;
             if open_target.auto_address_retries >= MAX_CAS_ATTEMPTS {
                 return Err(Error::failed("other processes keep taking the chosen addresses")
                     .with_hint("try again"));
             }
         }
-        Err(error) => fail_unless_error_is_curable(ctx, open_target, timing, error)?,
+        Err(error) => send_probes_or_reclaim_ips_else_fail(ctx, open_target, timing, error)?,
     }
     Ok(None)
 }
 
 /// Fails with `error`, unless the attempt lacked only the answers to its probes, or addresses that a
 /// crashed process has left in a full pool. Sends those probes, or frees those addresses.
-fn fail_unless_error_is_curable(
+fn send_probes_or_reclaim_ips_else_fail(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     timing: ProbeTiming,
@@ -74,7 +74,7 @@ fn fail_unless_error_is_curable(
 /// That is the case if `auto` chose the address, or if a crashed netpipe process on this host had
 /// left the address allocated and it could be freed. With `--reserved`, a concurrent change to the
 /// address's reservation is retried too.
-fn fail_unless_conflict_is_retryable(
+fn reclaim_conflicting_ip_or_allow_retry(
     ctx: &Context,
     request: &AttachRequest,
     conflict: AddressConflict,

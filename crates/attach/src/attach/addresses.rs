@@ -50,13 +50,13 @@ pub fn choose_and_validate_ips(
         Segment::from_attachment(record).as_ref(),
         network,
     )?;
-    let reserved_ips = request.requested_reserved_ips();
+    let reserved_ips = request.ips_allowed_even_if_reserved();
     // With `--no-register` nothing is recorded, so the rules of registered networks do not apply.
     let networks: &NamedNetworkSpecs = if request.no_register { &[] } else { networks };
     let ips_not_chosen_yet = &[];
     let requester = AddressRequesterKind::Attachment(&reserved_ips);
     let probe_segment = if missing.needs_auto_address || !missing.addresses.is_empty() {
-        find_request_probe_segment(ctx, &mut open_target.host_netlink, request, attach_point)?
+        find_segment_for_address_probes(ctx, &mut open_target.host_netlink, request, attach_point)?
     } else {
         None
     };
@@ -77,7 +77,7 @@ pub fn choose_and_validate_ips(
     // An address that is kept from the replaced attachment would conflict with itself, so it is not
     // checked.
     let new_ips = list_ips_new_to_attachment(record, &addresses);
-    check_unused_on_segment(ctx, open_target, request, attach_point, &query, &new_ips)?;
+    check_ips_unused_and_queue_probes(ctx, open_target, request, attach_point, &query, &new_ips)?;
 
     // Skip the overlap check when the host itself first joins a network:
     // `host_target::check_subnets_against_host_routes` is stricter, and its hint suits the host.
@@ -88,7 +88,7 @@ pub fn choose_and_validate_ips(
     Ok(addresses)
 }
 
-pub(super) fn find_request_probe_segment(
+pub(super) fn find_segment_for_address_probes(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &AttachRequest,
@@ -108,7 +108,7 @@ pub(super) fn find_request_probe_segment(
 }
 
 /// Checks that nothing else on the segment uses `ips`, and queues probes for them.
-fn check_unused_on_segment(
+fn check_ips_unused_and_queue_probes(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -123,7 +123,7 @@ fn check_unused_on_segment(
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
     }
 
-    address::reclaim_check_and_queue_probes(ctx, netlink, &query)?;
+    address::reclaim_stale_ips_and_queue_probes(ctx, netlink, &query)?;
     Ok(())
 }
 
@@ -136,7 +136,11 @@ fn check_no_overlap_with_other_links(
     let name_of_no_link = || IfName::eth_numbered(u32::MAX);
     let ifname = request.ifname.clone().unwrap_or_else(name_of_no_link);
     for address in addresses {
-        open_target.netns_state.check_address_free(*address, &ifname, request.same_subnet)?;
+        open_target.netns_state.reject_address_or_subnet_in_use(
+            *address,
+            &ifname,
+            request.same_subnet,
+        )?;
     }
     Ok(())
 }
@@ -145,7 +149,7 @@ fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]
     let previous_ips: Vec<IpAddr> = record
         .replaces
         .iter()
-        .flat_map(|previous| previous.all_addresses())
+        .flat_map(|previous| previous.addresses_of_both_link_ends())
         .map(|address| address.ip())
         .collect();
     addresses.iter().map(|address| address.ip()).filter(|ip| !previous_ips.contains(ip)).collect()
@@ -166,7 +170,7 @@ fn choose_auto_ips(
     let whole_network = pool_spec_for_request(registered_network, request)?;
 
     let KeptAddresses { kept, remaining_subnets } =
-        keep_previous_auto_ips(request, record, &whole_network);
+        select_reusable_previous_auto_ips(request, record, &whole_network);
     // If every subnet has kept its address, there is nothing to allocate. A network without any
     // subnets goes on to the allocation below, which reports the error.
     if remaining_subnets.is_empty() && !kept.is_empty() {
@@ -185,7 +189,7 @@ fn choose_auto_ips(
     let probe_segment = query.probe_segments.first();
     match probe_segment {
         Some(segment) => {
-            let answers = ctx.probes.answers_on_segment(segment.id());
+            let answers = ctx.probes.probed_ip_owners_on_segment(segment.id());
             used_ips.extend(answers.into_iter().filter_map(|(ip, owner)| owner.and(Some(ip))));
         }
         None => used_ips.extend(ctx.probes.addresses_in_use()),
@@ -202,10 +206,10 @@ fn choose_auto_ips(
     };
     let lost_races = open_target.auto_address_retries;
     let choice = match probe_segment {
-        Some(segment) => {
-            neighbour_probe::ahead::lock_free_addresses(ctx, segment, &pool, lost_races)
-        }
-        None => pool.find_free_addresses(&registry, lost_races),
+        Some(segment) => neighbour_probe::ahead::choose_and_lock_free_ip_per_subnet(
+            ctx, segment, &pool, lost_races,
+        ),
+        None => pool.choose_one_free_ip_per_subnet(&registry, lost_races),
     };
     let allocated = match choice {
         Ok(allocated) => allocated,
@@ -215,7 +219,7 @@ fn choose_auto_ips(
             open_target.exhausted_networks = other_spaces;
             open_target.exhausted_networks.push(name.clone());
             let error = add_full_pool_hint(ctx, &open_target.exhausted_networks, error);
-            return Err(registry.add_offline_host_hints(name, error));
+            return Err(registry.add_offline_host_del_hints_to_error(name, error));
         }
         Err(error) if error.kind() == ErrorKind::Usage && remaining_network.subnets.is_empty() => {
             return Err(add_missing_subnet_hint(open_target, request, name, error));
@@ -246,7 +250,7 @@ struct KeptAddresses {
     remaining_subnets: Vec<IpNetwork>,
 }
 
-fn keep_previous_auto_ips(
+fn select_reusable_previous_auto_ips(
     request: &AttachRequest,
     record: &AttachmentRecord,
     network: &NetworkSpec,
@@ -378,7 +382,7 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
         check_gateway_is_reachable(record, *gateway)?;
     }
 
-    if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
+    if record.mtu < IPV6_MIN_MTU && record.addresses_of_both_link_ends().any(IpNetwork::is_ipv6) {
         return Err(Error::usage(format!(
             "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
             record.mtu

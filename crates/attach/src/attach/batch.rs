@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::group::{self, TargetAttachJob};
-use super::{AttachOutcome, MAX_TXN_OPS, SharedProbes};
+use super::{AttachOutcome, MAX_TXN_OPS, SharedAddressProbeGuard};
 use crate::attach;
 use crate::change::network_dns;
 use netpipe_base::{Error, ErrorKind, Result};
@@ -41,7 +41,7 @@ pub fn attach_all(
         queues.entry(&request.target).or_default().push_back(index);
     }
 
-    let _shared_probes = SharedProbes::expect(ctx, requests);
+    let _shared_probes = SharedAddressProbeGuard::expect(ctx, requests);
     let mut outcomes = OutcomesByIndex::new();
     while outcomes.len() < requests.len() {
         let batch = dequeue_batch(ctx, requests, &mut queues, &mut outcomes);
@@ -60,14 +60,14 @@ fn run_batch(
     // `job_results` stays empty if the jobs did not run in a shared transaction.
     let mut job_results = VecDeque::new();
     if can_share_transaction(&batch.jobs)
-        && let Some(results) = group::try_attach_targets(ctx, &batch.jobs)
+        && let Some(results) = group::try_attach_targets_in_one_batch(ctx, &batch.jobs)
     {
         job_results.extend(results);
     }
 
     for (indices, job) in batch.request_indices.into_iter().zip(&batch.jobs) {
         let results = match job_results.pop_front() {
-            Some(job_result) => finish_batched_job(ctx, job, job_result),
+            Some(job_result) => set_up_dns_and_split_job_results(ctx, job, job_result),
             None => attach_one_by_one(ctx, job),
         };
         outcomes.extend(indices.into_iter().zip(results));
@@ -75,7 +75,7 @@ fn run_batch(
     }
 }
 
-fn finish_batched_job(
+fn set_up_dns_and_split_job_results(
     ctx: &Context,
     job: &TargetAttachJob<'_>,
     job_result: Result<Vec<AttachOutcome>>,
@@ -196,7 +196,7 @@ fn resolve_request_target(ctx: &Context, request: &AttachRequest) -> Result<Reso
     })
 }
 
-pub fn error_to_signal(error: &Error) -> Option<i32> {
+pub fn interrupting_signal_of_error(error: &Error) -> Option<i32> {
     match error.kind() {
         ErrorKind::Interrupted(signal) => Some(signal),
         _ => None,
@@ -210,10 +210,11 @@ pub fn combine_line_errors(errors: Vec<(usize, Error)>, total: usize) -> Result<
         return Ok(());
     }
 
-    let mut combined = match errors.iter().find_map(|(_, error)| error_to_signal(error)) {
-        Some(signal) => Error::interrupted(signal),
-        None => Error::failed(format!("{} of {total} failed", errors.len())),
-    };
+    let mut combined =
+        match errors.iter().find_map(|(_, error)| interrupting_signal_of_error(error)) {
+            Some(signal) => Error::interrupted(signal),
+            None => Error::failed(format!("{} of {total} failed", errors.len())),
+        };
     for (line, error) in errors {
         combined = combined.with_hint(format!("line {line}: {error}"));
     }

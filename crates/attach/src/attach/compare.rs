@@ -33,10 +33,10 @@ pub struct AttachRequestDiff {
 
 impl AttachRequestDiff {
     pub fn is_satisfied(&self) -> bool {
-        !self.changes_lists_or_services() && self.leaves_link_unchanged()
+        !self.changes_access_lists_or_services() && self.leaves_link_unchanged()
     }
 
-    pub fn changes_lists_or_services(&self) -> bool {
+    pub fn changes_access_lists_or_services(&self) -> bool {
         self.lists.is_some() || self.services.is_some()
     }
 
@@ -79,7 +79,7 @@ pub fn diff_request_against_record(
     let requested_leases: Vec<_> =
         request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
     let AttachmentDiff { conflicts, extras, .. } =
-        find_conflicts_and_extras(request, record, &static_ips, &requested_leases);
+        find_conflicting_and_omitted_settings(request, record, &static_ips, &requested_leases);
 
     let missing_leases = requested_leases
         .into_iter()
@@ -104,7 +104,7 @@ pub fn diff_request_against_record(
     diff
 }
 
-fn find_conflicts_and_extras(
+fn find_conflicting_and_omitted_settings(
     request: &AttachRequest,
     record: &AttachmentRecord,
     static_ips: &[IpNetwork],
@@ -117,9 +117,13 @@ fn find_conflicts_and_extras(
     // With `auto`, the request stands for addresses that it does not name, so none of the record's
     // addresses counts as an extra.
     if !request.wants_auto_address() {
-        diff.add_unrequested_as_extras(static_ips, &record.addresses, "it has the address {}");
+        diff.add_diff_message_per_unrequested_item(
+            static_ips,
+            &record.addresses,
+            "it has the address {}",
+        );
     }
-    diff.add_unrequested_as_extras(
+    diff.add_diff_message_per_unrequested_item(
         requested_leases,
         &record.leasing.requested_kinds,
         "it requests {}",
@@ -136,8 +140,8 @@ fn needs_auto_address(request: &AttachRequest, record: &AttachmentRecord) -> boo
 
     // `net:NAME` alone implies `auto`. But a request that changes an option, or that is for the host
     // itself, is not meant to add a second address.
-    if specifies_lists_or_services(request, record)
-        || only_names_network_and_options(request, record)
+    if specifies_access_lists_or_services(request, record)
+        || has_link_options_but_no_address(request, record)
         || record.is_host_target()
     {
         return record.addresses.is_empty();
@@ -146,7 +150,7 @@ fn needs_auto_address(request: &AttachRequest, record: &AttachmentRecord) -> boo
 }
 
 /// Returns whether the request has no ADDRESS, but options for the link in the record's network.
-fn only_names_network_and_options(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+fn has_link_options_but_no_address(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let selecting_options = AttachLinkOptions {
         ifname: request.ifname.clone(),
         network: request.network.clone(),
@@ -195,8 +199,8 @@ pub fn compute_desired_services(
     }
 }
 
-fn specifies_lists_or_services(request: &AttachRequest, record: &AttachmentRecord) -> bool {
-    let has_lists = request.names_access_lists();
+fn specifies_access_lists_or_services(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    let has_lists = request.sets_or_clears_access_lists();
     let has_services = !request.services.is_empty() || request.no_service;
     (has_lists || has_services) && request.network == record.network && !request.same_subnet
 }
@@ -206,7 +210,7 @@ fn format_old_and_new_link(request: &AttachRequest, record: &AttachmentRecord) -
     let recorded_link = match &record.peer {
         // If both are veth pairs, compare the targets at their other ends.
         Some(peer) if request.peer.is_some() => format!("{}:{}", LinkKind::Veth, peer.target),
-        _ => record.link_label(),
+        _ => record.link_name_for_display(),
     };
 
     // A veth pair or a routed link is compared as the whole argument was written. For other links
@@ -218,7 +222,10 @@ fn format_old_and_new_link(request: &AttachRequest, record: &AttachmentRecord) -
 }
 
 /// Returns whether the request is for the record's bridge, NIC or peer, and for its kind of link.
-pub fn keeps_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+pub fn requests_same_attach_point_and_kind(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
     recorded_link == requested_link && request.link.kind.is_none_or(|kind| kind == record.kind)
 }
@@ -250,23 +257,23 @@ pub fn find_matching_attachment<'r>(
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
     let record = match &request.ifname {
         Some(ifname) => records.iter().find(|record| record.owner.ifname == *ifname)?,
-        None => find_record_by_rules(request, records)?,
+        None => find_closest_matching_attachment(request, records)?,
     };
     Some((record, diff_request_against_record(request, record)))
 }
 
-fn find_record_by_rules<'r>(
+fn find_closest_matching_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Option<&'r AttachmentRecord> {
     // The rules go from the closest match to the loosest. Each is tried on all records before the
     // next, so that a loose match cannot hide an exact one.
     let rules: [fn(&AttachRequest, &AttachmentRecord) -> bool; 5] = [
-        link_lists_and_services_satisfy_request,
+        satisfies_request_including_access_lists,
         link_satisfies_request,
         conflicts_only_in_prefix_lengths,
         satisfies_except_port_security,
-        only_adds_ports_or_names,
+        only_adds_ports_aliases_or_access_lists,
     ];
     for is_match in rules {
         if let Some(record) = records.iter().find(|record| is_match(request, record)) {
@@ -279,15 +286,15 @@ fn find_record_by_rules<'r>(
     let record = overlapping.next().filter(|_| overlapping.next().is_none())?;
     let difference = diff_request_against_record(request, record);
     let adds_nothing = !difference.adds_addresses() && difference.missing_leases.is_empty();
-    (keeps_link(request, record) && adds_nothing).then_some(record)
+    (requests_same_attach_point_and_kind(request, record) && adds_nothing).then_some(record)
 }
 
-fn link_lists_and_services_satisfy_request(
+fn satisfies_request_including_access_lists(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
     link_satisfies_request(request, record)
-        && !diff_request_against_record(request, record).changes_lists_or_services()
+        && !diff_request_against_record(request, record).changes_access_lists_or_services()
 }
 
 fn conflicts_only_in_prefix_lengths(request: &AttachRequest, record: &AttachmentRecord) -> bool {
@@ -310,10 +317,13 @@ fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRe
 ///
 /// The request must be for the record's network and add no static address. Always false with
 /// `--same-subnet`, which asks for a second interface. Other options are not compared.
-fn only_adds_ports_or_names(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+fn only_adds_ports_aliases_or_access_lists(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
     let exposes_ports_or_names = !request.publish.is_empty()
         || !request.aliases.is_empty()
-        || specifies_lists_or_services(request, record);
+        || specifies_access_lists_or_services(request, record);
     let is_same_network = request.network.is_some() && record.network == request.network;
     exposes_ports_or_names
         && is_same_network

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
+use super::address_retry::{ProbeTiming, accept_reservation_or_prepare_retry};
 use super::host_snapshot::HostSnapshot;
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use super::target_plan::{
@@ -48,7 +48,8 @@ pub(super) fn create_attachment(
         let target = TargetAttachInputs { open_target, requests: &[request], records, replaced };
         let attempt = create_attachments(ctx, vec![target], AttachBatchMode::Unbatched)
             .and_then(transaction::extract_only_attachment_result);
-        if let Some(outcome) = finish_or_prepare_retry(ctx, open_target, request, timing, attempt)?
+        if let Some(outcome) =
+            accept_reservation_or_prepare_retry(ctx, open_target, request, timing, attempt)?
         {
             return Ok(outcome);
         }
@@ -89,7 +90,7 @@ pub(super) fn create_attachments(
 
     // If any attachment fails, the new services that nothing uses are removed again.
     let mut created_services = CreatedServiceIds::default();
-    let result = ensure_planned_services(ctx, &mut plans, &mut created_services)
+    let result = create_missing_services_of_plans(ctx, &mut plans, &mut created_services)
         .and_then(|()| reserve_apply_and_commit_plans(ctx, targets, plans, link_locks));
 
     let all_attached =
@@ -102,7 +103,7 @@ pub(super) fn create_attachments(
 
 /// Creates the missing services of the planned backends. Adds them to `created_services`, so that
 /// the caller can remove them after a failure.
-fn ensure_planned_services(
+fn create_missing_services_of_plans(
     ctx: &Context,
     plans: &mut [TargetAttachPlan],
     created_services: &mut CreatedServiceIds,
@@ -137,10 +138,10 @@ fn reserve_apply_and_commit_plans(
     }
 
     let outcome = transaction::reserve_apply_and_commit(ctx, target_plans, locks)?;
-    Ok(outcome.map(|committed| combine_records_and_warnings(committed, plans)))
+    Ok(outcome.map(|committed| build_outcomes_from_committed_records(committed, plans)))
 }
 
-fn combine_records_and_warnings(
+fn build_outcomes_from_committed_records(
     committed: PerTargetResults<AttachmentRecord>,
     plans: Vec<TargetAttachPlan>,
 ) -> PerTargetResults<AttachOutcome> {
@@ -174,7 +175,7 @@ fn check_macs_and_schedule_probes(
     if let Some(TargetAttachInputs { open_target, .. }) = targets.first_mut() {
         ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host_netlink, &planned)?;
     }
-    ctx.probes.fail_and_schedule_if_pending()
+    ctx.probes.schedule_requested_probes_and_fail_if_any()
 }
 
 /// Locks the host links that the requests name, and reads the host state that all plans share. A
@@ -212,7 +213,7 @@ fn lock_and_snapshot_host_links(
     for request in targets.iter().flat_map(|target| target.requests) {
         let name = &request.link.name;
         if request.vlan.is_some()
-            && ctx.fabric_overlay().is_some()
+            && ctx.local_fabric_overlay_config().is_some()
             && matches!(links.get(name), Some(None))
             && netpipe_tenants::converge(ctx, ConvergeScope::ForMissingBridge(request))?
         {

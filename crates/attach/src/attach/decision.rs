@@ -1,13 +1,13 @@
 //! Decides what a request means for an attachment: the one decision behind `attach`, `--exact`,
 //! `--dry-run`, `apply` and hooks. It changes and reads nothing; callers bring the facts.
 
-pub use super::facts::{AttachmentFacts, ChangeMode};
+pub use super::facts::{AttachDecisionInputs, AttachmentChangeMode};
 
 use super::compare::{
     AttachRequestDiff, already_attached_error, compute_desired_services,
     diff_request_against_record,
 };
-use super::guards::{self, SettledGuards};
+use super::guards::{self, OmittedGuardOutcome};
 use super::{named_options, omitted_options};
 use crate::iproute;
 use netpipe_base::Result;
@@ -37,23 +37,24 @@ pub struct AttachDecision {
     pub desired: AttachRequest,
     /// Its `conflicts` are the settings that change or go.
     pub difference: AttachRequestDiff,
-    pub guards: SettledGuards,
+    pub guards: OmittedGuardOutcome,
     /// Whether the shaping of either end differs. No action but a new link is sure to apply it.
     pub reshapes: bool,
     leaves_service: bool,
 }
 
 impl AttachDecision {
-    pub fn replaces_settings(&self) -> bool {
+    pub fn has_conflicting_settings(&self) -> bool {
         !self.difference.conflicts.is_empty()
     }
 
     /// Returns the reasons that a command prints: all with `--exact`, and otherwise only if
     /// something changes or goes.
-    pub(super) fn list_printed_reasons(&self, mode: ChangeMode) -> Vec<String> {
-        let removes_something =
-            self.replaces_settings() || self.leaves_service || !self.guards.removed.is_empty();
-        if removes_something || mode == ChangeMode::Exact {
+    pub(super) fn list_change_reasons_to_print(&self, mode: AttachmentChangeMode) -> Vec<String> {
+        let removes_something = self.has_conflicting_settings()
+            || self.leaves_service
+            || !self.guards.removed.is_empty();
+        if removes_something || mode == AttachmentChangeMode::Exact {
             self.reasons.clone()
         } else {
             Vec::new()
@@ -65,17 +66,18 @@ impl AttachDecision {
 ///
 /// # Errors
 /// The mode does not allow the change, or the change would remove a guard unasked.
-pub fn decide_change(
+pub fn decide_how_to_change_attachment(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
 ) -> Result<AttachDecision> {
-    let (mut desired, named_difference) = compare_named_options(request, record, facts, mode)?;
+    let (mut desired, named_difference) =
+        merge_and_diff_specified_options(request, record, facts, mode)?;
     let keeps_unnamed_options = named_difference.is_some();
     desired.ifname = Some(record.owner.ifname.clone());
     desired.services = choose_services(request, record, mode);
-    let guards = guards::settle_guards(&mut desired, record, facts, mode)?;
+    let guards = guards::merge_kept_guards_into_request(&mut desired, record, facts, mode)?;
 
     let mut difference =
         named_difference.unwrap_or_else(|| compare_all_options(&desired, record, facts, mode));
@@ -84,7 +86,7 @@ pub fn decide_change(
     difference.services =
         Some(desired.services.clone()).filter(|names| *names != record.service_names());
 
-    let action = choose_action(&desired, record, &difference, facts, mode);
+    let action = choose_how_to_update_attachment(&desired, record, &difference, facts, mode);
     if matches!(action, AttachAction::ChangeInPlace | AttachAction::Recreate) {
         desired = desired.validated().map_err(|error| {
             if keeps_unnamed_options {
@@ -95,7 +97,7 @@ pub fn decide_change(
         })?;
     }
 
-    let shaping = describe_shape_difference(&desired, record);
+    let shaping = describe_traffic_shaping_difference(&desired, record);
     let reshapes = shaping.is_some();
     let mut reasons = difference.conflicts.clone();
     reasons.extend(describe_missing_addresses(&difference));
@@ -103,7 +105,7 @@ pub fn decide_change(
         reasons.extend_from_slice(&facts.drift);
     }
     reasons.extend(shaping);
-    reasons.extend(describe_list_and_service_changes(&desired, record));
+    reasons.extend(describe_access_list_and_service_changes(&desired, record));
     let mut old_services = record.service_names().into_iter();
     Ok(AttachDecision {
         leaves_service: old_services.any(|name| !desired.services.contains(&name)),
@@ -118,18 +120,19 @@ pub fn decide_change(
 
 /// Returns the options that the attachment is to have. If the unnamed ones stay, also returns how
 /// the record differs in the named ones.
-fn compare_named_options(
+fn merge_and_diff_specified_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
 ) -> Result<(AttachRequest, Option<AttachRequestDiff>)> {
     if mode.resets_omitted_options() {
         return Ok((request.clone(), None));
     }
 
-    if mode != ChangeMode::Extend
-        && let Some((desired, difference)) = named_options::merge_request(request, record, facts)
+    if mode != AttachmentChangeMode::Extend
+        && let Some((desired, difference)) =
+            named_options::merge_request_with_recorded_options(request, record, facts)
     {
         return Ok((desired, Some(difference)));
     }
@@ -137,7 +140,7 @@ fn compare_named_options(
     let difference = diff_request_against_record(request, record);
     if difference.conflicts.is_empty() {
         Ok((request.clone(), Some(difference)))
-    } else if mode == ChangeMode::Move {
+    } else if mode == AttachmentChangeMode::Move {
         Ok((request.clone(), None))
     } else {
         Err(already_attached_error(record, &difference.conflicts))
@@ -148,8 +151,8 @@ fn compare_named_options(
 fn compare_all_options(
     desired: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
 ) -> AttachRequestDiff {
     let mut difference = diff_request_against_record(desired, record);
     difference.needs_auto_address = desired.wants_auto_address() && !record.auto;
@@ -166,8 +169,8 @@ fn compare_all_options(
 
     // An exported file cannot say whether a value is explicit or inherited, and applying such a file
     // must change nothing.
-    if conflicts.is_empty() && mode == ChangeMode::Exact {
-        *conflicts = omitted_options::describe_setting_origin_mismatches(desired, record);
+    if conflicts.is_empty() && mode == AttachmentChangeMode::Exact {
+        *conflicts = omitted_options::describe_explicit_vs_default_settings(desired, record);
         if lacks_default_route_of_later_network(record, facts) {
             conflicts.push("it lacks its network's default route".into());
         }
@@ -182,7 +185,7 @@ fn compare_all_options(
 /// route that the same request would get now.
 fn lacks_default_route_of_later_network(
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
+    facts: &AttachDecisionInputs<'_>,
 ) -> bool {
     record.inherited.is_none()
         && record.gateways.is_empty()
@@ -191,12 +194,12 @@ fn lacks_default_route_of_later_network(
         && facts.find_network(record).is_some_and(NetworkSpec::gives_default_route)
 }
 
-fn choose_action(
+fn choose_how_to_update_attachment(
     desired: &AttachRequest,
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
 ) -> AttachAction {
     if difference.is_satisfied() {
         return if facts.drift.is_empty() { AttachAction::Keep } else { AttachAction::Repair };
@@ -222,7 +225,7 @@ fn choose_action(
 pub fn choose_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
 ) -> Vec<ServiceName> {
     if mode.resets_omitted_options() && record.at_start.is_none() {
         request.services.clone()
@@ -242,7 +245,7 @@ fn describe_missing_addresses(difference: &AttachRequestDiff) -> Vec<String> {
     missing
 }
 
-pub(super) fn describe_list_and_service_changes(
+pub(super) fn describe_access_list_and_service_changes(
     desired: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
@@ -252,7 +255,10 @@ pub(super) fn describe_list_and_service_changes(
     changes
 }
 
-fn describe_shape_difference(desired: &AttachRequest, record: &AttachmentRecord) -> Option<String> {
+fn describe_traffic_shaping_difference(
+    desired: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Option<String> {
     let describe =
         |actual: Option<TrafficShape>, desired: Option<TrafficShape>| match (actual, desired) {
             _ if actual == desired => None,

@@ -1,7 +1,9 @@
 //! The table of decisions, with requests and records written as command lines.
 
-use super::decision::{AttachAction, AttachmentFacts, ChangeMode, decide_change};
-use super::guards::list_setters_of_new_guards;
+use super::decision::{
+    AttachAction, AttachDecisionInputs, AttachmentChangeMode, decide_how_to_change_attachment,
+};
+use super::guards::map_requested_guards_to_requester;
 use super::named_options::keep_unnamed_options;
 use super::select::select_attachment;
 use super::tests::{draft_record, parse_request};
@@ -66,30 +68,31 @@ fn describe_decision(created: &str, requested: &str) -> String {
     let expand = |line: &str| line.replacen('A', "br0 10.0.0.5/24", 1);
     let (creator, line) = split_setter(created);
     let mut record = draft_record(&expand(line)).unwrap().to_active();
-    record.guard_setters = list_setters_of_new_guards(&parse_request(&expand(line)), &creator);
+    record.guard_setters =
+        map_requested_guards_to_requester(&parse_request(&expand(line)), &creator);
 
     let (requester, rest) = split_setter(requested);
     let (mode, line) = rest.split_once(' ').unwrap();
     let request = parse_request(&expand(line));
-    let facts = AttachmentFacts {
+    let facts = AttachDecisionInputs {
         requester,
         is_link_missing: mode.starts_with('!'),
         drift: Vec::from_iter(mode.starts_with('?').then(|| "it is down".to_owned())),
-        ..AttachmentFacts::default()
+        ..AttachDecisionInputs::default()
     };
     let mode = match mode.trim_start_matches(['!', '?']) {
-        "Extend" => ChangeMode::Extend,
-        "Set" => ChangeMode::Set,
-        "Move" => ChangeMode::Move,
-        "Prune" => ChangeMode::Prune,
-        _ => ChangeMode::Exact,
+        "Extend" => AttachmentChangeMode::Extend,
+        "Set" => AttachmentChangeMode::Set,
+        "Move" => AttachmentChangeMode::Move,
+        "Prune" => AttachmentChangeMode::Prune,
+        _ => AttachmentChangeMode::Exact,
     };
 
     let records = [record];
     let Some(record) = select_attachment(&request, &records, mode).unwrap() else {
         return "Create".to_owned();
     };
-    match decide_change(&request, record, &facts, mode) {
+    match decide_how_to_change_attachment(&request, record, &facts, mode) {
         Ok(decision) if decision.reasons.is_empty() => format!("{:?}", decision.action),
         Ok(decision) => format!("{:?}: {}", decision.action, decision.reasons.join("; ")),
         Err(error) => error.to_string(),
@@ -128,9 +131,11 @@ fn every_unnamed_option_stays() {
             continue;
         }
 
-        let facts = AttachmentFacts::default();
+        let facts = AttachDecisionInputs::default();
         let desired = keep_unnamed_options(&parse_request(without), &record, &facts);
-        let decision = decide_change(&desired, &record, &facts, ChangeMode::Exact).unwrap();
+        let decision =
+            decide_how_to_change_attachment(&desired, &record, &facts, AttachmentChangeMode::Exact)
+                .unwrap();
         let outcome = (decision.action, decision.reasons);
         assert_eq!(outcome, (AttachAction::Keep, Vec::new()), "{option}");
     }

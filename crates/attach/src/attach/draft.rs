@@ -13,9 +13,10 @@ use super::compare::AttachRequestDiff;
 use super::link_checks::{reject_isolation_on_mesh, validate_link_options};
 use super::managed_network::NetworkDefaultRouteMode;
 use super::record_fields::{
-    build_initial_attachment_record, choose_free_container_ifname_as_id,
-    copy_record_with_new_settings, fill_default_dhcp_hostname_and_mac, fill_host_state, fill_mtus,
-    fill_target_and_origin, snapshot_nic_if_moved_to_target,
+    build_initial_attachment_record, choose_ifname_and_build_attachment_id,
+    copy_record_with_new_settings, fill_default_dhcp_hostname_and_mac,
+    fill_host_ids_and_host_ifname, fill_mtus, fill_target_and_origin,
+    snapshot_nic_if_moved_to_target,
 };
 use super::{facts, gateway, host_target, managed_network};
 use crate::access::labels;
@@ -75,7 +76,7 @@ impl AttachmentDraft {
     ) -> Result<Self> {
         let ResolvedAttachPoint { mut attach_point, rules, mtu_limits } = resolved_attach_point;
         let owner =
-            choose_free_container_ifname_as_id(ctx, open_target, request, existing_records)?;
+            choose_ifname_and_build_attachment_id(ctx, open_target, request, existing_records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
 
@@ -96,10 +97,10 @@ impl AttachmentDraft {
             &host_snapshot.networks,
         )?;
 
-        note_inherited_settings(request, host_snapshot, &mut record)?;
+        copy_network_settings_into_record(request, host_snapshot, &mut record)?;
         fill_mtus(&mtu_limits, request, &mut record)?;
         fill_target_and_origin(ctx, open_target.resolved_target, request, &mut record);
-        fill_host_state(ctx, open_target, request, &attach_point, &mut record)?;
+        fill_host_ids_and_host_ifname(ctx, open_target, request, &attach_point, &mut record)?;
         record.original_nic_state = original_nic.map(Box::new);
         record.rules.clone_from(&rules);
         fill_default_dhcp_hostname_and_mac(ctx, open_target.resolved_target, request, &mut record)?;
@@ -110,7 +111,7 @@ impl AttachmentDraft {
             &mut attach_point,
             &record,
         )?;
-        health::set_initial_status(ctx, open_target.resolved_target, &mut record);
+        health::set_initial_backend_health(ctx, open_target.resolved_target, &mut record);
 
         let mut draft = Self::from_record(
             ctx,
@@ -139,7 +140,7 @@ impl AttachmentDraft {
         validate_link_options(request, &attach_point)?;
 
         let mut record = copy_record_with_new_settings(request, previous);
-        note_inherited_settings(request, host_snapshot, &mut record)?;
+        copy_network_settings_into_record(request, host_snapshot, &mut record)?;
         if request.mtu.is_none() {
             record.mtu = facts::find_default_mtu(ctx, previous)?;
         }
@@ -148,11 +149,11 @@ impl AttachmentDraft {
         if has_new_request || record.mtu != previous.mtu {
             record.asked_mtu = None;
         }
-        if record.network_mtu().or(previous.network_mtu()).is_some() {
-            mtu::follow_network_mtu(ctx, &mut record);
+        if record.last_inherited_network_mtu().or(previous.last_inherited_network_mtu()).is_some() {
+            mtu::set_record_mtus_from_network_mtu(ctx, &mut record);
         }
         if record.mtu != previous.mtu {
-            if record.kind.has_host_end() {
+            if record.kind.is_kind_with_veth_end_on_host() {
                 let host = &mut open_target.host_netlink;
                 let limits = mtu_limits::read_for_new_link(ctx, host, &attach_point)?;
                 fill_mtus(&limits, request, &mut record)?;
@@ -163,7 +164,7 @@ impl AttachmentDraft {
         }
         // A container that is a backend already keeps its current health status.
         if previous.backend.is_none() {
-            health::set_initial_status(ctx, open_target.resolved_target, &mut record);
+            health::set_initial_backend_health(ctx, open_target.resolved_target, &mut record);
         }
 
         // Set `replaces` only while the addresses are chosen, so that the current ones can be
@@ -230,7 +231,7 @@ impl AttachmentDraft {
     ) -> Result<Self> {
         let network = host_snapshot.network_by_name(record.network.as_ref())?;
         apply_required_port_security(ctx, network.as_ref(), host_snapshot, &mut record)?;
-        fill_network_settings_and_lists(
+        fill_tenant_and_access_lists(
             ctx,
             open_target.resolved_target,
             network.as_ref(),
@@ -256,7 +257,7 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<PlannedAttachment> {
-        netpipe_host::ownership::admit_attach_point(ctx, &self.attach_point)?;
+        netpipe_host::ownership::save_link_owners_or_reject_if_awaited(ctx, &self.attach_point)?;
         let mut warnings = self.link_warnings();
         self.choose_addresses(ctx, open_target, request)?;
         if self.record.is_host_target() {
@@ -266,7 +267,7 @@ impl AttachmentDraft {
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
 
         let mut steps = self.plan_steps(open_target)?;
-        host_vlans::insert_before_filtering(ctx, &mut steps)?;
+        host_vlans::insert_host_vlan_steps_before_filtering(ctx, &mut steps)?;
         warnings.extend(host_vlans::describe_ports_losing_tags(ctx, &steps)?);
         warnings.extend(replaced_default_route_warning(&self.record, &steps));
         Ok(PlannedAttachment { record: self.record, steps, warnings })
@@ -318,7 +319,7 @@ impl AttachmentDraft {
         );
 
         let is_requested = self.record.own_mtu == Some(true);
-        let network_mtu = self.record.network_mtu();
+        let network_mtu = self.record.last_inherited_network_mtu();
         if let Some(mtu) = network_mtu.filter(|mtu| !is_requested && *mtu > self.record.mtu) {
             warnings.push(format!(
                 "the MTU of `{}` is {} instead of its network's {mtu}, because `{}` carries no more",
@@ -405,7 +406,7 @@ impl AttachmentDraft {
             );
         }
 
-        let gateways = gateway::find_for_default_route(
+        let gateways = gateway::find_missing_default_route_gateways(
             &mut open_target.host_netlink,
             &self.record,
             &self.attach_point,
@@ -426,7 +427,7 @@ impl AttachmentDraft {
             &open_target.netns_state,
         )?;
 
-        let defaults = default_routes::list_in_attachment_record(&self.record);
+        let defaults = default_routes::list_requested_default_next_hops(&self.record);
         let peer_end = open_target.peer.as_ref().map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
             &self.record,
@@ -437,7 +438,8 @@ impl AttachmentDraft {
             peer_end,
         )?;
 
-        self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
+        self.record.saved =
+            displaced_config::collect_settings_overwritten_by_steps(&self.record, &steps);
         if let Some(peer) = &mut self.record.peer {
             peer.saved = displaced_config::original_peer_sysctls_from_steps(peer, &steps);
         }
@@ -463,7 +465,7 @@ fn apply_required_port_security(
 }
 
 /// Copies the network's settings into the record, before its MTU is chosen from them.
-fn note_inherited_settings(
+fn copy_network_settings_into_record(
     request: &AttachRequest,
     host_snapshot: &HostSnapshot,
     record: &mut AttachmentRecord,
@@ -473,7 +475,7 @@ fn note_inherited_settings(
     Ok(())
 }
 
-fn fill_network_settings_and_lists(
+fn fill_tenant_and_access_lists(
     ctx: &Context,
     target: &ResolvedTarget,
     network: Option<&NetworkSpec>,
@@ -481,8 +483,9 @@ fn fill_network_settings_and_lists(
 ) -> Result<()> {
     managed_network::fill_tenant_and_router_port(record, network)?;
 
-    let lists = labels::merge_option_and_label_lists(ctx, target, record.own_access_lists())?;
-    record.set_own_access_lists(record.applicable_lists(lists, network));
+    let lists =
+        labels::merge_option_and_label_access_lists(ctx, target, record.own_access_lists())?;
+    record.set_own_access_lists(record.filter_enforceable_access_lists(lists, network));
     Ok(())
 }
 
@@ -519,7 +522,7 @@ fn needs_backup_route_metric(
     // A backup metric is possible only if the network gives a default route, and not for a link
     // that is left on the host for an engine to move.
     network.is_some_and(NetworkSpec::gives_default_route)
-        && !ctx.origin.leaves_link_on_host()
+        && !ctx.origin.is_link_left_on_host_for_engine()
         && multihomed::needs_backup_route_metric(request, records)
 }
 

@@ -7,9 +7,11 @@
 use std::time::Duration;
 
 use super::compare::AttachRequestDiff;
-use super::decision::{AttachAction, ChangeMode, describe_list_and_service_changes};
+use super::decision::{
+    AttachAction, AttachmentChangeMode, describe_access_list_and_service_changes,
+};
 use super::draft::{AttachmentDraft, HostSnapshot, ResolvedAttachPoint};
-use super::existing::{decide_unless_engine_manages, read_facts};
+use super::existing::{decide_change_or_refuse_if_engine_owned, read_inputs_for_change_decision};
 use super::extend::plan_address_additions;
 use super::in_place::{InPlaceChange, plan_in_place_change};
 use super::open::open_target_for_change;
@@ -61,7 +63,7 @@ pub fn dry_run_attach(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<Vec<String>> {
-    let mode = ChangeMode::for_plain_request(ctx, request);
+    let mode = AttachmentChangeMode::for_request_without_exact_flag(ctx, request);
     Ok(dry_run_change(ctx, request, mode, wait, DryRunHost::read(ctx)?)?.commands)
 }
 
@@ -69,7 +71,7 @@ pub fn dry_run_attach(
 pub fn dry_run_change(
     ctx: &Context,
     request: &AttachRequest,
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
     wait: Option<Duration>,
     host: DryRunHost<'_>,
 ) -> Result<AttachDryRun> {
@@ -80,7 +82,9 @@ pub fn dry_run_change(
     let record = select_attachment(request, records, mode)?;
     let targets = (&resolved_target, peer);
     let mut open_target = open_target_for_change(ctx, targets, request, record, records)?;
-    let format = |steps: &[Step]| steps_to_shell_commands(steps, &resolved_target.nsenter_prefix());
+    let format = |steps: &[Step]| {
+        steps_to_shell_commands(steps, &resolved_target.build_nsenter_command_prefix())
+    };
 
     let Some(record) = record else {
         let steps =
@@ -88,13 +92,14 @@ pub fn dry_run_change(
         return Ok(AttachDryRun { commands: format(&steps), ..AttachDryRun::default() });
     };
 
-    let mut facts = read_facts(ctx, &open_target, request, record, &host_snapshot, mode)?;
+    let mut facts =
+        read_inputs_for_change_decision(ctx, &open_target, request, record, &host_snapshot, mode)?;
     facts.drift = describe_drift(record)?;
-    let decision = decide_unless_engine_manages(ctx, request, record, &facts, mode)?;
+    let decision = decide_change_or_refuse_if_engine_owned(ctx, request, record, &facts, mode)?;
 
-    let mut differences = decision.list_printed_reasons(mode);
+    let mut differences = decision.list_change_reasons_to_print(mode);
     if differences.is_empty() {
-        differences = describe_list_and_service_changes(&decision.desired, record);
+        differences = describe_access_list_and_service_changes(&decision.desired, record);
         differences.extend(facts.drift);
     }
 
@@ -115,7 +120,7 @@ pub fn dry_run_change(
             steps = Some(planned.steps);
         }
     } else if decision.action != AttachAction::Recreate {
-        check_list_and_service_changes(ctx, &host_snapshot, record, difference)?;
+        validate_access_list_and_service_changes(ctx, &host_snapshot, record, difference)?;
         steps = Some(if difference.leaves_link_unchanged() {
             Vec::new()
         } else {
@@ -138,7 +143,7 @@ pub fn dry_run_change(
     Ok(AttachDryRun { commands: format(&steps), differences })
 }
 
-fn check_list_and_service_changes(
+fn validate_access_list_and_service_changes(
     ctx: &Context,
     host_snapshot: &HostSnapshot,
     record: &AttachmentRecord,
@@ -150,7 +155,7 @@ fn check_list_and_service_changes(
         access::validate::validate_access_lists(ctx, lists, &record.to_link_config(), network)?;
         let mut after = record.clone();
         after.set_own_access_lists(lists.clone());
-        implied_security::plan_port_steps(ctx, record, &after)?;
+        implied_security::plan_port_security_for_new_access_lists(ctx, record, &after)?;
     }
 
     if let Some(services) = &difference.services {
@@ -191,7 +196,7 @@ fn plan_new_attachment(
     // Also show the user's routes that depend on a DHCP lease, which are not among the planned
     // steps.
     let mut steps = planned.steps;
-    steps.extend(lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?);
+    steps.extend(lease::plan_user_routes_for_dry_run(&planned.record, &open_target.netns_state)?);
     Ok(steps)
 }
 
@@ -208,7 +213,7 @@ fn plan_teardown_for_replacement(
     let leases_to_release = dhcp::find_leases_to_release(record, request);
     let mut kept_leases = record.leasing.requested_kinds.clone();
     kept_leases.retain(|kind| !leases_to_release.contains(kind));
-    let steps_for_kept_leases = lease::release_and_delete_address_steps(record, &kept_leases);
+    let steps_for_kept_leases = lease::plan_lease_release_and_ip_removal(record, &kept_leases);
     steps.retain(|step| !steps_for_kept_leases.contains(step));
     Ok(steps)
 }
@@ -234,8 +239,14 @@ fn plan_replacement(
     let mut request = request.clone();
     let reused_host_ifname =
         request.host_ifname.take_if(|name| replaced.host_ifname.as_ref() == Some(&*name));
-    let mut draft =
-        draft_after_teardown(ctx, open_target, host_snapshot, &request, replaced, &other_records)?;
+    let mut draft = draft_replacement_attachment(
+        ctx,
+        open_target,
+        host_snapshot,
+        &request,
+        replaced,
+        &other_records,
+    )?;
     // Put the name back, so that the printed commands use it.
     if reused_host_ifname.is_some() {
         draft.record.host_ifname = reused_host_ifname;
@@ -249,7 +260,7 @@ fn plan_replacement(
     )?;
 
     steps.extend(planned.steps);
-    steps.extend(lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?);
+    steps.extend(lease::plan_user_routes_for_dry_run(&planned.record, &open_target.netns_state)?);
     Ok(steps)
 }
 
@@ -267,7 +278,7 @@ fn simulate_teardown(
     }
 }
 
-fn draft_after_teardown(
+fn draft_replacement_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostSnapshot,

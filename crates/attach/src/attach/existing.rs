@@ -2,7 +2,10 @@
 //! it out.
 
 use super::compare::diff_request_against_record;
-use super::decision::{AttachAction, AttachDecision, AttachmentFacts, ChangeMode, decide_change};
+use super::decision::{
+    AttachAction, AttachDecision, AttachDecisionInputs, AttachmentChangeMode,
+    decide_how_to_change_attachment,
+};
 use super::host_snapshot::HostSnapshot;
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use super::replace::replace_attachment;
@@ -32,68 +35,77 @@ pub(super) fn change_existing_attachment(
     request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
     replacement: &mut Option<AttachRequest>,
 ) -> Result<AttachOutcome> {
     let host_snapshot = match mode {
-        ChangeMode::Extend => HostSnapshot::default(),
+        AttachmentChangeMode::Extend => HostSnapshot::default(),
         _ => HostSnapshot::read(ctx, HostLinksByName::new())?,
     };
-    let facts = read_facts(ctx, &open_target, request, record, &host_snapshot, mode)?;
-    let decision = decide_unless_engine_manages(ctx, request, record, &facts, mode)?;
+    let facts =
+        read_inputs_for_change_decision(ctx, &open_target, request, record, &host_snapshot, mode)?;
+    let decision = decide_change_or_refuse_if_engine_owned(ctx, request, record, &facts, mode)?;
     if matches!(decision.action, AttachAction::ChangeInPlace | AttachAction::Recreate) {
         *replacement = Some(decision.desired.clone());
     }
 
-    let mut outcome = carry_out(ctx, open_target, request, record, records, decision, mode)?;
-    if mode == ChangeMode::Exact && !ctx.origin.is_from_engine() {
+    let mut outcome = apply_decided_attachment_change(
+        ctx,
+        open_target,
+        request,
+        record,
+        records,
+        decision,
+        mode,
+    )?;
+    if mode == AttachmentChangeMode::Exact && !ctx.origin.is_from_engine() {
         backend::remove_services_left_by_backends(ctx, [(record, &outcome.record)]);
     } else {
-        surplus_warnings::warn_of_kept_addresses(ctx, request, record, &mut outcome);
+        surplus_warnings::warn_if_old_addresses_remain(ctx, request, record, &mut outcome);
     }
     Ok(outcome)
 }
 
-pub(super) fn read_facts<'n>(
+pub(super) fn read_inputs_for_change_decision<'n>(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     host_snapshot: &'n HostSnapshot,
-    mode: ChangeMode,
-) -> Result<AttachmentFacts<'n>> {
+    mode: AttachmentChangeMode,
+) -> Result<AttachDecisionInputs<'n>> {
     // An extension depends on none of the facts, and an engine may be waiting for it.
-    if mode == ChangeMode::Extend {
-        return Ok(AttachmentFacts {
+    if mode == AttachmentChangeMode::Extend {
+        return Ok(AttachDecisionInputs {
             requester: ctx.origin.guard_setter(),
-            ..AttachmentFacts::default()
+            ..AttachDecisionInputs::default()
         });
     }
 
-    let mut facts = AttachmentFacts::read(ctx, request, record, &host_snapshot.networks);
+    let mut facts = AttachDecisionInputs::read(ctx, request, record, &host_snapshot.networks);
     facts.is_link_missing = !is_link_in_target(ctx, open_target, record)?;
     let lists = labels::read_access_lists(ctx, open_target.resolved_target)?;
-    facts.label_lists = record.applicable_lists(lists, facts.find_network(record));
+    facts.label_lists = record.filter_enforceable_access_lists(lists, facts.find_network(record));
     Ok(facts)
 }
 
 /// Decides the change, and refuses it if only the link's engine may make it.
-pub(super) fn decide_unless_engine_manages(
+pub(super) fn decide_change_or_refuse_if_engine_owned(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
 ) -> Result<AttachDecision> {
-    let decision = decide_change(request, record, facts, mode);
+    let decision = decide_how_to_change_attachment(request, record, facts, mode);
     let changes_nothing = matches!(&decision, Ok(decision) if decision.difference.is_satisfied());
-    if (mode == ChangeMode::Exact || !changes_nothing)
+    if (mode == AttachmentChangeMode::Exact || !changes_nothing)
         && let Err(error) = ctx.origin.reject_engine_managed_link(record)
     {
         let difference = diff_request_against_record(request, record);
-        return Err(if mode == ChangeMode::Exact {
+        return Err(if mode == AttachmentChangeMode::Exact {
             error.with_hint("to add another interface, pass -i with a new name")
-        } else if request.names_access_lists() {
+        } else if request.sets_or_clears_access_lists() {
             error.replace_hints(ACCESS_LABEL_HINT)
         } else if difference.services.is_some() {
             error.replace_hints(SERVICE_LABEL_HINT)
@@ -108,30 +120,30 @@ pub(super) fn decide_unless_engine_manages(
 }
 
 /// `records` are all attachments of the target, including `record`.
-fn carry_out(
+fn apply_decided_attachment_change(
     ctx: &Context,
     mut open_target: OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
     decision: AttachDecision,
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
 ) -> Result<AttachOutcome> {
-    let differences = decision.list_printed_reasons(mode);
+    let differences = decision.list_change_reasons_to_print(mode);
     let is_command = ctx.origin.guard_setter() == GuardSetter::Command;
-    let change = match (decision.replaces_settings(), is_command) {
+    let change = match (decision.has_conflicting_settings(), is_command) {
         (true, false) => AttachChangeKind::Replaced,
         (false, _) if !decision.difference.addresses.is_empty() => AttachChangeKind::Extended,
         _ => AttachChangeKind::Updated,
     };
     // A file, or a hook that replaces another, takes the attachment over with its settings.
-    let takes_over = change == AttachChangeKind::Replaced && mode != ChangeMode::Set;
+    let takes_over = change == AttachChangeKind::Replaced && mode != AttachmentChangeMode::Set;
     let AttachDecision { action, mut desired, difference, .. } = decision;
 
     if !matches!(action, AttachAction::ChangeInPlace | AttachAction::Recreate) {
         let mut request = request.clone();
         request.guard_setters = desired.guard_setters;
-        let outcome = update::repair_and_extend(
+        let outcome = update::repair_link_and_apply_additions(
             ctx,
             &mut open_target,
             &request,
@@ -166,7 +178,12 @@ fn carry_out(
             let origin = topology.map_or_else(|| ctx.origin.clone(), RequestOrigin::Topology);
             remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, &desired)?;
             let old_record = stored.as_ref().unwrap_or(record);
-            replace_attachment(&ctx.for_origin(origin), open_target, &desired, old_record)?
+            replace_attachment(
+                &ctx.clone_with_request_origin(origin),
+                open_target,
+                &desired,
+                old_record,
+            )?
         }
     };
 

@@ -31,7 +31,7 @@ pub fn plan_address_additions(
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
 ) -> Result<PlannedAddressAdditions> {
-    let networks = ctx.registry()?.readable_networks()?;
+    let networks = ctx.registry()?.list_decodable_networks()?;
     let spec = match &record.network {
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
@@ -67,7 +67,7 @@ pub fn plan_address_additions(
     let mut steps =
         plan_static_address_steps(open_target, &attach_point, record, &pending, &added)?;
 
-    steps.extend(lease::dynamic_address_request_steps(
+    steps.extend(lease::plan_dhcp_or_slaac_requests(
         &pending,
         &difference.missing_leases,
         &open_target.netns_state,
@@ -76,7 +76,7 @@ pub fn plan_address_additions(
     // Save the routes and sysctl values that the steps replace, so that a detach can restore them.
     pending.saved = displaced_config::merge_saved_netns_settings(
         &record.saved,
-        displaced_config::collect_from_steps(&pending, &steps),
+        displaced_config::collect_settings_overwritten_by_steps(&pending, &steps),
     );
     Ok(PlannedAddressAdditions {
         warnings: outside_subnet_warnings(network, &added),
@@ -102,13 +102,13 @@ fn plan_static_address_steps(
         &open_target.netns_state,
     )?;
     target_steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
-    let host_steps = update::host_side_update_steps(Some(record), pending)?;
+    let host_steps = update::plan_host_side_attachment_update(Some(record), pending)?;
     let shim_steps = nic_side::plan_shim_routes(&mut open_target.host_netlink, pending, added)?;
 
     let mut steps = Vec::new();
     if let AttachPoint::Router(router) = attach_point {
         reject_addresses_in_new_subnets(record, added)?;
-        steps.extend(link_kind::routed::router_to_container_config_steps(pending, router, added)?);
+        steps.extend(link_kind::routed::plan_router_port_config(pending, router, added)?);
     }
     steps.extend(host_steps);
     steps.extend(target_steps);
@@ -127,7 +127,7 @@ fn copy_record_with_added_addresses(
     add_addresses_to_record(&mut pending, request, difference, added);
 
     pending.reserved.retain(|ip| record.has_address(record.network.as_ref(), *ip));
-    pending.reserved.extend(request.requested_reserved_ips());
+    pending.reserved.extend(request.ips_allowed_even_if_reserved());
 
     add_leases_to_record(&mut pending, request, difference);
     pending

@@ -13,7 +13,7 @@ use netpipe_spec::{AccessLists, AttachRequest, LinkKind, NetworkSpec};
 
 /// How far a request may change an existing attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChangeMode {
+pub enum AttachmentChangeMode {
     /// Adds addresses, and sets access lists and services. Refuses any other difference.
     Extend,
     /// Also gives each named option its value. Refuses a request for another link.
@@ -27,9 +27,9 @@ pub enum ChangeMode {
     Exact,
 }
 
-impl ChangeMode {
+impl AttachmentChangeMode {
     /// Returns the mode of a request without `--exact`.
-    pub fn for_plain_request(ctx: &Context, request: &AttachRequest) -> Self {
+    pub fn for_request_without_exact_flag(ctx: &Context, request: &AttachRequest) -> Self {
         if request.replace {
             Self::Move
         } else if request.is_from_pipework || ctx.origin.is_from_engine() {
@@ -46,7 +46,7 @@ impl ChangeMode {
 }
 
 #[derive(Debug, Default)]
-pub struct AttachmentFacts<'n> {
+pub struct AttachDecisionInputs<'n> {
     pub networks: &'n NamedNetworkSpecs,
     pub requester: GuardSetter,
     /// The access lists that the container's labels give to this attachment.
@@ -59,7 +59,7 @@ pub struct AttachmentFacts<'n> {
     pub drift: Vec<String>,
 }
 
-impl<'n> AttachmentFacts<'n> {
+impl<'n> AttachDecisionInputs<'n> {
     /// Reads the facts that do not depend on the target's namespace or labels.
     pub fn read(
         ctx: &Context,
@@ -103,7 +103,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
         return Ok(record.mtu);
     }
     let without_own_mtu = AttachmentRecord { own_mtu: Some(false), ..record.clone() };
-    if let Some(mtu) = record.network_mtu()
+    if let Some(mtu) = record.last_inherited_network_mtu()
         && without_own_mtu.follows_network_mtu()
     {
         return Ok(mtu);
@@ -116,7 +116,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     if record.kind == LinkKind::Veth {
         return Ok(DEFAULT_MTU);
     }
-    if record.kind.has_host_end() {
+    if record.kind.is_kind_with_veth_end_on_host() {
         return find_default_mtu_on_bridge(ctx, record);
     }
 

@@ -23,7 +23,7 @@ use netpipe_sys::route;
 ///
 /// # Errors
 /// Fails if the default route needs a gateway and none is known for any IP family.
-pub fn find_for_default_route(
+pub fn find_missing_default_route_gateways(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
     attach_point: &AttachPoint,

@@ -48,7 +48,10 @@ pub fn count_txn_ops(request: &AttachRequest) -> usize {
 /// `None` means that no attachment was created, and that the caller should run the requests one by
 /// one. That happens if a request does more than create a new attachment, if another process
 /// interfered, or on any error before the steps run.
-pub fn try_attach_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Option<Vec<JobResult>> {
+pub fn try_attach_targets_in_one_batch(
+    ctx: &Context,
+    jobs: &[TargetAttachJob<'_>],
+) -> Option<Vec<JobResult>> {
     if let Some(results) = lock_targets_and_attach_batch(ctx, jobs) {
         return Some(results);
     }
@@ -80,7 +83,7 @@ fn lock_targets_and_attach_batch(
 
     let mut job_results = Vec::new();
     for (result, job) in results.targets.into_iter().zip(jobs) {
-        job_results.push(result.map_err(|error| add_job_prefix(error, job)));
+        job_results.push(result.map_err(|error| prefix_error_with_job_target(error, job)));
     }
     Some(job_results)
 }
@@ -121,7 +124,7 @@ fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<
     create_attachments(ctx, targets, AttachBatchMode::Batched)
 }
 
-fn add_job_prefix(error: Error, job: &TargetAttachJob<'_>) -> Error {
+fn prefix_error_with_job_target(error: Error, job: &TargetAttachJob<'_>) -> Error {
     let target = &job.resolved_target.target;
     let prefix = match job.requests.as_slice() {
         [request] => format!("cannot attach `{target}` to `{}`", request.link.name),

@@ -1,7 +1,7 @@
 //! Decides which guards an attachment has after a change: its access lists, port security and
 //! shaping.
 
-use super::facts::{AttachmentFacts, ChangeMode};
+use super::facts::{AttachDecisionInputs, AttachmentChangeMode};
 use super::managed_network::has_own_port_security;
 use netpipe_base::{Result, command};
 use netpipe_lookup::target::canonicalize_netns_path;
@@ -12,17 +12,17 @@ use netpipe_spec::guard::{
 use netpipe_spec::{AccessLists, AttachRequest, TrafficShape};
 
 #[derive(Debug, Default)]
-pub struct SettledGuards {
+pub struct OmittedGuardOutcome {
     pub removed: Vec<Guard>,
     /// The omitted guards that stay only because no record says who has set them.
     pub unclaimed: Vec<Guard>,
 }
 
-pub(super) fn list_setters_of_new_guards(
+pub(super) fn map_requested_guards_to_requester(
     request: &AttachRequest,
     requester: &GuardSetter,
 ) -> GuardSetters {
-    let lists = request.access_lists().without_image_lists();
+    let lists = request.access_lists().without_lists_from_image_labels();
     let peer_shape = request.peer.as_ref().and_then(|peer| peer.shape);
 
     let mut setters = GuardSetters::default();
@@ -34,7 +34,7 @@ pub(super) fn list_setters_of_new_guards(
         (Guard::PeerLimit, peer_shape.is_some()),
     ] {
         if is_named {
-            setters.note_named(guard, requester, true);
+            setters.record_who_set_guard(guard, requester, true);
         }
     }
     setters
@@ -44,24 +44,24 @@ pub(super) fn list_setters_of_new_guards(
 ///
 /// # Errors
 /// A command would reset a guard whose removal it does not name.
-pub(super) fn settle_guards(
+pub(super) fn merge_kept_guards_into_request(
     desired: &mut AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
-    mode: ChangeMode,
-) -> Result<SettledGuards> {
+    facts: &AttachDecisionInputs<'_>,
+    mode: AttachmentChangeMode,
+) -> Result<OmittedGuardOutcome> {
     let mut settlement = GuardSettlement {
         record,
         facts,
         resets: mode.resets_omitted_options(),
         setters: record.guard_setters.clone(),
-        settled: SettledGuards::default(),
+        settled: OmittedGuardOutcome::default(),
         refused: Vec::new(),
     };
-    settlement.settle_access_lists(desired);
-    settlement.settle_port_security(desired);
-    settlement.resets = mode == ChangeMode::Prune;
-    settlement.settle_shaping(desired);
+    settlement.merge_kept_access_lists_into_request(desired);
+    settlement.merge_kept_port_security_into_request(desired);
+    settlement.resets = mode == AttachmentChangeMode::Prune;
+    settlement.merge_kept_shaping_into_request(desired);
 
     if !settlement.refused.is_empty() {
         let subject = format!("`{}`", record.owner.ifname);
@@ -73,11 +73,11 @@ pub(super) fn settle_guards(
 
 struct GuardSettlement<'a> {
     record: &'a AttachmentRecord,
-    facts: &'a AttachmentFacts<'a>,
+    facts: &'a AttachDecisionInputs<'a>,
     /// Whether the request resets what it omits.
     resets: bool,
     setters: GuardSetters,
-    settled: SettledGuards,
+    settled: OmittedGuardOutcome,
     /// The guards that the request may not omit, each with the option that keeps it.
     refused: Vec<(Guard, String)>,
 }
@@ -114,7 +114,7 @@ impl GuardSettlement<'_> {
                 let has_changed = Some(value) != current;
                 // `--exact` has to repeat the guards that it keeps, which does not make them its own.
                 if has_changed || !self.resets || *requester != GuardSetter::Command {
-                    self.setters.note_named(guard, requester, has_changed);
+                    self.setters.record_who_set_guard(guard, requester, has_changed);
                 }
                 return false;
             }
@@ -124,7 +124,7 @@ impl GuardSettlement<'_> {
             }
             (GuardRequest::Omit, _) if !self.resets => return true,
             (GuardRequest::Omit, Some(value)) => {
-                (self.setters.decide_omitted(guard, requester), value)
+                (self.setters.decide_keep_remove_or_refuse_omitted_guard(guard, requester), value)
             }
             (GuardRequest::Remove, Some(value)) => (OmittedGuardAction::Remove, value),
         };
@@ -143,29 +143,42 @@ impl GuardSettlement<'_> {
         action != OmittedGuardAction::Remove
     }
 
-    fn settle_access_lists(&mut self, desired: &mut AttachRequest) {
+    fn merge_kept_access_lists_into_request(&mut self, desired: &mut AttachRequest) {
         let named = desired.access_lists();
         let mut fallback = self.record.own_access_lists();
         let labels = &self.facts.label_lists;
-        let [named_in, named_out] = list_texts(&named.without_image_lists());
-        let [current_in, current_out] = list_texts(&fallback);
-        let [label_in, label_out] = list_texts(labels);
+        let [named_in, named_out] =
+            format_inbound_and_outbound_lists(&named.without_lists_from_image_labels());
+        let [current_in, current_out] = format_inbound_and_outbound_lists(&fallback);
+        let [label_in, label_out] = format_inbound_and_outbound_lists(labels);
 
         let inbound = GuardRequest::new(named_in, desired.no_in);
-        if !self.keeps_list(Guard::In, inbound, current_in, label_in.as_deref()) {
+        if !self.decide_if_recorded_access_list_stays(
+            Guard::In,
+            inbound,
+            current_in,
+            label_in.as_deref(),
+        ) {
             fallback.inbound.clone_from(&labels.inbound);
         }
         let outbound = GuardRequest::new(named_out, desired.no_out);
-        if !self.keeps_list(Guard::Out, outbound, current_out, label_out.as_deref()) {
+        if !self.decide_if_recorded_access_list_stays(
+            Guard::Out,
+            outbound,
+            current_out,
+            label_out.as_deref(),
+        ) {
             fallback.outbound.clone_from(&labels.outbound);
         }
 
-        let lists = named.with_defaults(fallback).with_host_default_deny(&self.record.owner.target);
+        let lists = named
+            .with_defaults(fallback)
+            .with_inbound_default_deny_if_host(&self.record.owner.target);
         (desired.config.inbound, desired.config.outbound) = (lists.inbound, lists.outbound);
     }
 
     /// Returns whether the record's list, and not the label's, applies if the request has none.
-    fn keeps_list(
+    fn decide_if_recorded_access_list_stays(
         &mut self,
         guard: Guard,
         mut request: GuardRequest<String>,
@@ -186,7 +199,7 @@ impl GuardSettlement<'_> {
         self.settle(guard, request, current, |list| command!(option).quoted(&list).to_string())
     }
 
-    fn settle_port_security(&mut self, desired: &mut AttachRequest) {
+    fn merge_kept_port_security_into_request(&mut self, desired: &mut AttachRequest) {
         let (record, facts) = (self.record, self.facts);
         let request =
             GuardRequest::new(desired.port_security.then_some(()), desired.no_port_security);
@@ -202,14 +215,14 @@ impl GuardSettlement<'_> {
     }
 
     /// Only a file resets the shaping, so nothing is refused here.
-    fn settle_shaping(&mut self, desired: &mut AttachRequest) {
+    fn merge_kept_shaping_into_request(&mut self, desired: &mut AttachRequest) {
         let no_option = |_| String::new();
         let request = GuardRequest::new(desired.shape, false);
         if self.settle(Guard::Limit, request, self.record.shape, no_option) {
             desired.shape = self.record.shape;
         }
 
-        let current = find_shape_of_kept_peer(desired, self.record);
+        let current = find_shaping_of_unchanged_veth_peer(desired, self.record);
         let request = GuardRequest::new(desired.peer.as_ref().and_then(|peer| peer.shape), false);
         if self.settle(Guard::PeerLimit, request, current, no_option)
             && let Some(peer) = &mut desired.peer
@@ -219,12 +232,12 @@ impl GuardSettlement<'_> {
     }
 }
 
-fn list_texts(lists: &AccessLists) -> [Option<String>; 2] {
-    lists.text_by_direction().map(|(_, text)| text)
+fn format_inbound_and_outbound_lists(lists: &AccessLists) -> [Option<String>; 2] {
+    lists.format_access_list_per_direction().map(|(_, text)| text)
 }
 
 /// Returns the shaping of a veth pair's other end, if the request leads to the same target.
-fn find_shape_of_kept_peer(
+fn find_shaping_of_unchanged_veth_peer(
     desired: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Option<TrafficShape> {

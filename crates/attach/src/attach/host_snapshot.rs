@@ -39,9 +39,11 @@ impl HostSnapshot {
         let mut snapshot = Self { links, ..Self::default() };
 
         let mut networks = Vec::new();
-        for (name, record) in ctx.registry()?.network_record_results()? {
+        for (name, record) in ctx.registry()?.list_networks_with_decode_errors()? {
             match record {
-                Ok(record) => networks.push((name, with_primary_bridge_name(ctx, record.spec)?)),
+                Ok(record) => {
+                    networks.push((name, with_bridge_altname_resolved(ctx, record.spec)?))
+                }
                 Err(_) => snapshot.unreadable.push(name),
             }
         }
@@ -51,7 +53,7 @@ impl HostSnapshot {
     }
 
     /// Caches the attach point of a request whose link does not exist yet.
-    pub fn insert_planned_link(
+    pub fn cache_planned_attach_point(
         &mut self,
         request: &AttachRequest,
         resolved_point: ResolvedAttachPoint,
@@ -94,7 +96,9 @@ impl HostSnapshot {
             return;
         };
 
-        if request.no_firewall || !is_blocking_likely(request, bridge, &resolved_point.rules) {
+        if request.no_firewall
+            || !is_firewall_likely_to_block_bridge(request, bridge, &resolved_point.rules)
+        {
             return;
         }
 
@@ -131,7 +135,7 @@ impl HostSnapshot {
     }
 }
 
-fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkSpec> {
+fn with_bridge_altname_resolved(ctx: &Context, spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &spec.bridge
         && ctx.records.link_names.is_altname(bridge)
     {
@@ -142,7 +146,7 @@ fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkS
 
 /// Returns whether the full firewall check is worth its time. netpipe's accept rules are missing
 /// after an iptables reload, for example.
-fn is_blocking_likely(
+fn is_firewall_likely_to_block_bridge(
     request: &AttachRequest,
     bridge: &RequestedBridge,
     missing_rules: &[BridgeAcceptRule],
@@ -179,7 +183,10 @@ impl ResolvedAttachPoint {
 
         let rules = match &attach_point {
             AttachPoint::Bridge(bridge) if !request.no_firewall => {
-                firewall::missing_bridge_accept_rules(bridge.name(), bridge.nf_call_flags())?
+                firewall::missing_bridge_accept_rules(
+                    bridge.name(),
+                    bridge.bridge_netfilter_call_flags(),
+                )?
             }
             _ => Vec::new(),
         };

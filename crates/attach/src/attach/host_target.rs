@@ -47,7 +47,7 @@ fn unsupported_link_error(kind: Option<LinkKind>) -> Error {
              --host-shim --exact",
         );
     }
-    if kind.is_none_or(LinkKind::has_host_end) {
+    if kind.is_none_or(LinkKind::is_kind_with_veth_end_on_host) {
         error = error.with_hint(
             "to reach the containers of a bridge: `netpipe bridge add BRIDGE --address ADDRESS`",
         );
@@ -59,7 +59,7 @@ fn unsupported_link_error(kind: Option<LinkKind>) -> Error {
 }
 
 /// If the target is the host, rejects unsupported links and options, and sets the interface name.
-pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
+pub fn validate_host_request_and_set_ifname(request: &mut AttachRequest) -> Result<()> {
     if request.target != Target::Host {
         return Ok(());
     }
@@ -163,7 +163,7 @@ pub(super) fn reject_second_tenant_link(
 
     Err(Error::conflict(format!(
         "the host already routes the networks of tenant `{tenant}`, as a member of `{}`",
-        existing.link_label()
+        existing.link_name_for_display()
     ))
     .with_hint(format!(
         "to change its network, first run: {}",

@@ -3,7 +3,7 @@
 
 use std::slice::from_ref;
 
-use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
+use super::address_retry::{ProbeTiming, accept_reservation_or_prepare_retry};
 use super::draft::{AttachmentDraft, HostSnapshot, PlannedAttachment};
 use super::outcome::{AttachChangeKind, AttachOutcome};
 use crate::change::{repair, update, update_steps};
@@ -47,7 +47,7 @@ pub(super) fn try_change_in_place(
     }
 
     // After the repair, the difference between the records is all that the kernel needs.
-    let mode = repair::NetAdminRepairMode::Skip;
+    let mode = repair::NetAdminContainerRepairMode::Skip;
     match repair::repair_attachment(ctx, open_target, input.before, input.records, mode) {
         Ok(_) => {}
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
@@ -73,16 +73,17 @@ fn apply_to_existing_link(
 ) -> Result<Option<AttachOutcome>> {
     let timing = ProbeTiming::UnderTargetLock;
     loop {
-        let attempt = attempt_change(ctx, open_target, host_snapshot, input, change_kind);
+        let attempt =
+            attempt_in_place_change_once(ctx, open_target, host_snapshot, input, change_kind);
         if let Some(outcome) =
-            finish_or_prepare_retry(ctx, open_target, input.request, timing, attempt)?
+            accept_reservation_or_prepare_retry(ctx, open_target, input.request, timing, attempt)?
         {
             return Ok(outcome);
         }
     }
 }
 
-fn attempt_change(
+fn attempt_in_place_change_once(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostSnapshot,
@@ -96,7 +97,7 @@ fn attempt_change(
     };
     // The new addresses may still have to be probed on the network. In that case stop here,
     // before anything is changed.
-    ctx.probes.fail_and_schedule_if_pending()?;
+    ctx.probes.schedule_requested_probes_and_fail_if_any()?;
 
     let updated =
         update::update_attachment(ctx, Some(open_target.resolved_target), before, planned.record)?;
@@ -131,8 +132,14 @@ pub(super) fn plan_in_place_change(
     let Some(draft) = draft_in_place_change(ctx, open_target, host_snapshot, input)? else {
         return Ok(None);
     };
-    plan_steps_to_draft(ctx, open_target, input.before, draft, &input.list_other_records())
-        .map(Some)
+    plan_in_place_steps_from_draft(
+        ctx,
+        open_target,
+        input.before,
+        draft,
+        &input.list_other_records(),
+    )
+    .map(Some)
 }
 
 impl InPlaceChange<'_> {
@@ -181,12 +188,13 @@ fn draft_in_place_change(
     let mut draft = draft_result?;
 
     draft.record.topology = input.topology.cloned();
-    Ok(can_link_take_change(open_target, before, &draft.record, &other_records).then_some(draft))
+    Ok(can_update_without_recreating_link(open_target, before, &draft.record, &other_records)
+        .then_some(draft))
 }
 
 /// Returns whether the existing link can go from `before` to `after`. `others` are the target's other
 /// attachments.
-fn can_link_take_change(
+fn can_update_without_recreating_link(
     open_target: &OpenTarget<'_>,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -201,10 +209,10 @@ fn can_link_take_change(
     if is_renamed && update_steps::netns_config_differs(before, after) {
         return false;
     }
-    !must_reclaim_default_route(before, after, others)
+    !needs_new_link_for_default_route(before, after, others)
 }
 
-fn plan_steps_to_draft(
+fn plan_in_place_steps_from_draft(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     before: &AttachmentRecord,
@@ -229,12 +237,12 @@ fn plan_steps_to_draft(
 
     // `before_tables` has the steps that run before the access lists and published ports change.
     let steps = [plan.before_tables, plan.steps].concat();
-    warnings.extend(multihomed::ports_lose_default_route_warning(&steps, others));
+    warnings.extend(multihomed::format_lost_default_route_warning(&steps, others));
     Ok(PlannedAttachment { record, steps, warnings })
 }
 
 /// Returns whether the two records alone show that the change needs a new link.
-/// `can_link_take_change` also checks the link's name and the target's other attachments.
+/// `can_update_without_recreating_link` also checks the link's name and the target's other attachments.
 pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     // A lease stores its router only if the lease provides the default route, so changing the
     // default route needs a new lease.
@@ -255,7 +263,7 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
 ///
 /// That is needed if newly published ports depend on that route for their replies, and a later
 /// attachment has replaced it with its own.
-fn must_reclaim_default_route(
+fn needs_new_link_for_default_route(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -269,5 +277,5 @@ fn must_reclaim_default_route(
         // Compare the default routes that the link still has with those in its record. A difference
         // means that another attachment has taken one.
         && default_routes::list_not_displaced_by_other_attachment(before, others)
-            != default_routes::list_in_attachment_record(before)
+            != default_routes::list_requested_default_next_hops(before)
 }

@@ -87,7 +87,9 @@ pub(super) fn reject_isolation_on_mesh(ctx: &Context, request: &AttachRequest) -
     }
 
     for tunnel in ctx.registry()?.tunnels()? {
-        if tunnel.is_mesh() && tunnel.bridge.as_ref() == Some(&request.link.name) {
+        if tunnel.has_bridge_port_per_remote_host()
+            && tunnel.bridge.as_ref() == Some(&request.link.name)
+        {
             let message = format!("an isolated port cannot use the mesh `{}`", tunnel.name);
             return Err(Error::conflict(message).with_hint("leave `portIsolation` out"));
         }

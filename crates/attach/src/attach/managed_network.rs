@@ -37,7 +37,11 @@ pub fn fill_tenant_and_router_port(
 ) -> Result<()> {
     let link = HostSideLink::from_record(record);
     let network = record.network.as_ref().zip(spec);
-    reject_link_or_lease_mismatch(&link, record.leasing.requested_kinds.first().copied(), network)?;
+    reject_link_or_dhcp_unfit_for_network(
+        &link,
+        record.leasing.requested_kinds.first().copied(),
+        network,
+    )?;
 
     // The router's end of a routed link is named like the host's end of a veth pair on a bridge.
     if record.kind == LinkKind::Routed {
@@ -87,7 +91,7 @@ pub fn fill_routes_and_check_ports(
 /// Returns whether the record gets routes from its network even without `--default-route`.
 fn network_provides_routes(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
     // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
-    spec.is_managed() || (spec.default_route && !record.is_routed_by_docker())
+    spec.is_managed() || (spec.default_route && !record.are_default_routes_managed_by_docker())
 }
 
 fn add_network_routes(
@@ -118,7 +122,7 @@ fn add_network_routes(
 }
 
 pub fn is_on_gateway_link(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
-    spec.is_managed() && HostSideLink::from_record(record).has_gateway_of(spec)
+    spec.is_managed() && HostSideLink::from_record(record).carries_gateway_of_network(spec)
 }
 
 /// The link on the host that an attachment is plugged into.
@@ -138,17 +142,19 @@ impl<'a> HostSideLink<'a> {
 
     /// Returns whether the network's gateway is on this link: the network's bridge and VLAN, or any
     /// routed link if the network has no bridge.
-    fn has_gateway_of(&self, spec: &NetworkSpec) -> bool {
+    fn carries_gateway_of_network(&self, spec: &NetworkSpec) -> bool {
         match &spec.bridge {
             None => self.kind == LinkKind::Routed,
             Some(bridge) => {
-                self.kind.has_host_end() && self.name == bridge && self.vlan == spec.vlan
+                self.kind.is_kind_with_veth_end_on_host()
+                    && self.name == bridge
+                    && self.vlan == spec.vlan
             }
         }
     }
 }
 
-fn reject_link_or_lease_mismatch(
+fn reject_link_or_dhcp_unfit_for_network(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
     network: NamedNetwork<'_>,
@@ -163,7 +169,7 @@ fn reject_link_or_lease_mismatch(
         };
     };
 
-    if !link.has_gateway_of(spec) {
+    if !link.carries_gateway_of_network(spec) {
         return Err(Error::conflict(format!(
             "the addresses belong to network `{name}`, whose gateway is not on this link"
         ))
@@ -192,7 +198,7 @@ pub fn check_request_fits_network(
     let lease = request.addresses.iter().find_map(LeaseKind::from_address_spec);
     let name = &request.link.name;
     let vlan = request.vlan;
-    reject_link_or_lease_mismatch(&HostSideLink { kind, name, vlan }, lease, network)?;
+    reject_link_or_dhcp_unfit_for_network(&HostSideLink { kind, name, vlan }, lease, network)?;
 
     let mut addresses: Vec<_> = request.static_addresses().map(|address| address.ip).collect();
     // For `auto`, check each subnet in place of the address that will be allocated from it.
@@ -350,7 +356,9 @@ fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bo
 }
 
 fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
-    record.gateways.retain(|ip| !spec.gives_gateway(*ip, &record.addresses));
+    record
+        .gateways
+        .retain(|ip| !spec.is_ip_gateway_for_container_addresses(*ip, &record.addresses));
     // Remove the metric only if it is the one that netpipe itself gives on this kind of network.
     // Any other metric is the user's, and stays.
     let implied_metric =

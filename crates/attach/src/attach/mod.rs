@@ -43,12 +43,12 @@ pub(crate) mod tests;
 mod update;
 
 pub use create::MAX_TXN_OPS;
-pub use decision::ChangeMode;
+pub use decision::AttachmentChangeMode;
 pub use dry_run::{AttachDryRun, DryRunHost, dry_run_attach, dry_run_change};
 pub use outcome::{AttachChangeKind, AttachOutcome};
 pub use replace::restore_torn_down_attachment;
 pub use request::{build_request, resolve_link_arg_as_network};
-pub use shared_probes::SharedProbes;
+pub use shared_probes::SharedAddressProbeGuard;
 pub use target_plan::add_planned_link_to_snapshot;
 
 use std::time::Duration;
@@ -64,7 +64,7 @@ use netpipe_host::firewall_check;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::AttachRequest;
 use open::{AttachTargetPair, open_target_for_change};
-use previous_container_links::InheritedLinks;
+use previous_container_links::RemovedPreviousContainerLinks;
 use select::select_attachment;
 
 /// Attaches a target to a link, atomically and idempotently. `wait` is how long to wait for the
@@ -74,7 +74,7 @@ pub fn attach_target(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let mode = ChangeMode::for_plain_request(ctx, request);
+    let mode = AttachmentChangeMode::for_request_without_exact_flag(ctx, request);
     change_attachment(ctx, request, mode, wait)
 }
 
@@ -82,7 +82,7 @@ pub fn attach_target(
 pub fn change_attachment(
     ctx: &Context,
     request: &AttachRequest,
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
     AttachOperation::new(ctx, mode).run(request, wait)
@@ -95,7 +95,7 @@ pub fn attach_with_previous_leases(
     request: &AttachRequest,
     previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
-    let mode = ChangeMode::for_plain_request(ctx, request);
+    let mode = AttachmentChangeMode::for_request_without_exact_flag(ctx, request);
     let wait = None;
     AttachOperation { previous_run, ..AttachOperation::new(ctx, mode) }.run(request, wait)
 }
@@ -103,7 +103,7 @@ pub fn attach_with_previous_leases(
 /// One request on its way, with what its attempts pass on to each other.
 struct AttachOperation<'a> {
     ctx: &'a Context,
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
     /// The record whose DHCP leases a new attachment may reuse.
     previous_run: Option<&'a AttachmentRecord>,
     bridge_was_recreated: bool,
@@ -112,41 +112,41 @@ struct AttachOperation<'a> {
 }
 
 impl<'a> AttachOperation<'a> {
-    fn new(ctx: &'a Context, mode: ChangeMode) -> Self {
+    fn new(ctx: &'a Context, mode: AttachmentChangeMode) -> Self {
         Self { ctx, mode, previous_run: None, bridge_was_recreated: false, replacement: None }
     }
 
     fn run(mut self, request: &AttachRequest, wait: Option<Duration>) -> Result<AttachOutcome> {
         let ctx = self.ctx;
-        match self.attempt_until_probed(request, wait) {
+        match self.attach_retrying_after_address_probes(request, wait) {
             Ok(outcome) => Ok(update_dns_and_restart_renewer(ctx, outcome)),
             Err(error) => {
                 // The restored link needs its renewer again.
                 if let Some(replacement) = &self.replacement {
-                    dhcp::renewer_process::restart_after_failed_replace(ctx, replacement);
+                    dhcp::renewer_process::restart_renewer_after_failed_replace(ctx, replacement);
                 }
-                Err(add_request_prefix(ctx, request, error))
+                Err(prefix_error_with_attach_request(ctx, request, error))
             }
         }
     }
 
     /// An attempt that lacks the answers to address probes fails. They are then sent without the
     /// target's lock, and the attempt is repeated.
-    fn attempt_until_probed(
+    fn attach_retrying_after_address_probes(
         &mut self,
         request: &AttachRequest,
         wait: Option<Duration>,
     ) -> Result<AttachOutcome> {
         let _address_locks = neighbour_probe::ahead::AddressLockScope::begin(self.ctx);
         loop {
-            let result = self.attempt_under_lock(request, wait);
+            let result = self.lock_target_and_attempt_attach(request, wait);
             if result.is_ok() || !neighbour_probe::send_queued_address_probes(self.ctx)? {
                 return result;
             }
         }
     }
 
-    fn attempt_under_lock(
+    fn lock_target_and_attempt_attach(
         &mut self,
         request: &AttachRequest,
         wait: Option<Duration>,
@@ -162,10 +162,10 @@ impl<'a> AttachOperation<'a> {
         } = lock_and_recover_target(ctx, request, wait)?;
         self.bridge_was_recreated |= bridge_was_recreated;
 
-        let mut inherited_links = InheritedLinks::default();
+        let mut inherited_links = RemovedPreviousContainerLinks::default();
         let result =
             inherited_links.remove(ctx, &resolved_target, &request, records).and_then(|records| {
-                self.create_or_change((&resolved_target, peer), &request, &records)
+                self.create_or_change_attachment((&resolved_target, peer), &request, &records)
             });
         result.map_err(|error| {
             let error = inherited_links.restore(ctx, &resolved_target, error);
@@ -174,7 +174,7 @@ impl<'a> AttachOperation<'a> {
         })
     }
 
-    fn create_or_change(
+    fn create_or_change_attachment(
         &mut self,
         targets: AttachTargetPair<'_>,
         request: &AttachRequest,
@@ -197,15 +197,20 @@ impl<'a> AttachOperation<'a> {
 
         open_target.previous_record = self.previous_run.cloned().map(Box::new);
         let mut outcome = create_attachment(ctx, &mut open_target, request, records, None)?;
-        surplus_warnings::warn_of_old_interface(ctx, request, &mut outcome, records);
+        surplus_warnings::warn_if_second_interface_on_same_link(
+            ctx,
+            request,
+            &mut outcome,
+            records,
+        );
         Ok(outcome)
     }
 }
 
-fn add_request_prefix(ctx: &Context, request: &AttachRequest, error: Error) -> Error {
+fn prefix_error_with_attach_request(ctx: &Context, request: &AttachRequest, error: Error) -> Error {
     // Docker's driver protocol does not name the container, so there is no name that the user would
     // recognise.
-    let target = if ctx.origin.leaves_link_on_host() {
+    let target = if ctx.origin.is_link_left_on_host_for_engine() {
         "the container".to_owned()
     } else {
         format!("`{}`", request.target)
@@ -219,7 +224,7 @@ fn update_dns_and_restart_renewer(ctx: &Context, mut outcome: AttachOutcome) -> 
     // If the host itself has joined a network, its own firewall may block the inbound ports.
     if outcome.record.is_host_target() {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_host_inbound_ports(&outcome.record)
+            survey.collect_rules_blocking_host_inbound_ports(&outcome.record)
         });
     }
 
@@ -227,8 +232,11 @@ fn update_dns_and_restart_renewer(ctx: &Context, mut outcome: AttachOutcome) -> 
         matches!(outcome.change, AttachChangeKind::Repaired | AttachChangeKind::Replaced)
             && outcome.changed_in_place.is_none();
     if outcome.record.leasing.keep_renewed
-        && let Err(error) =
-            dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, link_was_recreated)
+        && let Err(error) = dhcp::renewer_process::restart_renewer_if_missing(
+            ctx,
+            &outcome.record.owner,
+            link_was_recreated,
+        )
     {
         let warning = format!("no process renews its leases: {error}");
         outcome.warnings.push(warning);

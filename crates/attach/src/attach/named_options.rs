@@ -6,8 +6,10 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::addresses::find_previous_auto_ip;
-use super::compare::{AttachRequestDiff, diff_request_against_record, keeps_link};
-use super::facts::AttachmentFacts;
+use super::compare::{
+    AttachRequestDiff, diff_request_against_record, requests_same_attach_point_and_kind,
+};
+use super::facts::AttachDecisionInputs;
 use super::omitted_options;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -19,10 +21,10 @@ use netpipe_spec::{
 
 /// Returns the options that the attachment is to have, and how it differs in those that the request
 /// names. Returns `None` if the request leads elsewhere, where the old options would make no sense.
-pub(super) fn merge_request(
+pub(super) fn merge_request_with_recorded_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
+    facts: &AttachDecisionInputs<'_>,
 ) -> Option<(AttachRequest, AttachRequestDiff)> {
     let desired = keep_unnamed_options(request, record, facts);
     // The comparison takes the absence of these two options for a value.
@@ -30,13 +32,13 @@ pub(super) fn merge_request(
     named.svlan = desired.svlan;
     named.no_register = desired.no_register;
     let mut difference = diff_request_against_record(&named, record);
-    if leads_elsewhere(&named, record, &difference) {
+    if requests_other_link_or_network(&named, record, &difference) {
         return None;
     }
 
     let mut surplus = AttachmentDiff::default();
     let recorded = facts.strip_network_defaults(record).to_link_config();
-    surplus.add_unrequested_list_items(&desired, &recorded);
+    surplus.add_unrequested_list_items_to_diff(&desired, &recorded);
     difference.conflicts.extend(surplus.extras);
 
     // Together with new addresses, options such as `--reserved` concern only those.
@@ -53,7 +55,7 @@ pub(super) fn merge_request(
 
 /// Returns whether the request is for another link, or for other addresses in another VLAN or
 /// network.
-fn leads_elsewhere(
+fn requests_other_link_or_network(
     request: &AttachRequest,
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
@@ -64,7 +66,7 @@ fn leads_elsewhere(
     let may_leave_vlan = record.vlan.is_some() && request.port_vlan().is_none();
 
     let changes_segment = changes_network || changes_registration || changes_vlan(request, record);
-    !keeps_link(request, record)
+    !requests_same_attach_point_and_kind(request, record)
         || (changes_segment && difference.adds_addresses())
         || (changes_network && (request.wants_auto_address() || may_leave_vlan))
 }
@@ -79,15 +81,20 @@ fn changes_vlan(request: &AttachRequest, record: &AttachmentRecord) -> bool {
 pub fn keep_unnamed_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
+    facts: &AttachDecisionInputs<'_>,
 ) -> AttachRequest {
     let recorded = facts.strip_network_defaults(record).to_link_config();
     let difference = diff_request_against_record(request, record);
     let mut desired = request.clone();
 
-    keep_routes(&mut desired, record, &recorded);
-    keep_addresses(&mut desired, record, facts.find_network(record), &difference);
-    keep_interface_options(&mut desired.config, record, &recorded, facts);
+    merge_recorded_routes_into_request(&mut desired, record, &recorded);
+    merge_recorded_addresses_into_request(
+        &mut desired,
+        record,
+        facts.find_network(record),
+        &difference,
+    );
+    fill_omitted_link_options_from_record(&mut desired.config, record, &recorded, facts);
 
     // A metric that netpipe has chosen for an inherited route is chosen again.
     if !desired.gateways.is_empty() || desired.default_route || desired.wants_lease() {
@@ -110,11 +117,11 @@ pub fn keep_unnamed_options(
     desired
 }
 
-fn keep_interface_options(
+fn fill_omitted_link_options_from_record(
     options: &mut AttachLinkOptions,
     record: &AttachmentRecord,
     recorded: &AttachLinkOptions,
-    facts: &AttachmentFacts<'_>,
+    facts: &AttachDecisionInputs<'_>,
 ) {
     if options.port_vlan().is_none() {
         options.vlan = recorded.vlan;
@@ -127,24 +134,24 @@ fn keep_interface_options(
     let peer_mac = omitted_options::find_custom_peer_mac(record).map(MacArg);
     let host_ifname = omitted_options::find_custom_host_ifname(record);
 
-    keep_value(&mut options.mtu, own_mtu.as_ref());
-    keep_value(&mut options.mac, mac.as_ref());
-    keep_value(&mut options.peer_mac, peer_mac.as_ref());
-    keep_value(&mut options.host_ifname, host_ifname);
-    keep_value(&mut options.svlan, recorded.svlan.as_ref());
-    keep_value(&mut options.mode, recorded.mode.as_ref());
-    keep_value(&mut options.pkey, recorded.pkey.as_ref());
-    keep_value(&mut options.peer_ifname, recorded.peer_ifname.as_ref());
-    keep_value(&mut options.dhcp_timeout, recorded.dhcp_timeout.as_ref());
-    keep_value(&mut options.dhcp_hostname, recorded.dhcp_hostname.as_ref());
-    keep_value(&mut options.dhcp_client_id, recorded.dhcp_client_id.as_ref());
+    fill_unset_value_from_record(&mut options.mtu, own_mtu.as_ref());
+    fill_unset_value_from_record(&mut options.mac, mac.as_ref());
+    fill_unset_value_from_record(&mut options.peer_mac, peer_mac.as_ref());
+    fill_unset_value_from_record(&mut options.host_ifname, host_ifname);
+    fill_unset_value_from_record(&mut options.svlan, recorded.svlan.as_ref());
+    fill_unset_value_from_record(&mut options.mode, recorded.mode.as_ref());
+    fill_unset_value_from_record(&mut options.pkey, recorded.pkey.as_ref());
+    fill_unset_value_from_record(&mut options.peer_ifname, recorded.peer_ifname.as_ref());
+    fill_unset_value_from_record(&mut options.dhcp_timeout, recorded.dhcp_timeout.as_ref());
+    fill_unset_value_from_record(&mut options.dhcp_hostname, recorded.dhcp_hostname.as_ref());
+    fill_unset_value_from_record(&mut options.dhcp_client_id, recorded.dhcp_client_id.as_ref());
 
-    keep_list(&mut options.publish, &recorded.publish);
-    keep_list(&mut options.aliases, &recorded.aliases);
-    keep_list(&mut options.sysctls, &recorded.sysctls);
-    keep_list(&mut options.peer_addresses, &recorded.peer_addresses);
+    fill_empty_list_from_record(&mut options.publish, &recorded.publish);
+    fill_empty_list_from_record(&mut options.aliases, &recorded.aliases);
+    fill_empty_list_from_record(&mut options.sysctls, &recorded.sysctls);
+    fill_empty_list_from_record(&mut options.peer_addresses, &recorded.peer_addresses);
     if options.mode == recorded.mode {
-        keep_list(&mut options.source_macs, &recorded.source_macs);
+        fill_empty_list_from_record(&mut options.source_macs, &recorded.source_macs);
     }
 
     options.reserved |= recorded.reserved && !options.no_register;
@@ -157,13 +164,13 @@ fn keep_interface_options(
     options.no_probe |= record.leasing.no_probe;
 }
 
-fn keep_value<T: Clone>(named: &mut Option<T>, recorded: Option<&T>) {
+fn fill_unset_value_from_record<T: Clone>(named: &mut Option<T>, recorded: Option<&T>) {
     if named.is_none() {
         *named = recorded.cloned();
     }
 }
 
-fn keep_list<T: Clone>(named: &mut Vec<T>, recorded: &[T]) {
+fn fill_empty_list_from_record<T: Clone>(named: &mut Vec<T>, recorded: &[T]) {
     if named.is_empty() {
         *named = recorded.to_vec();
     }
@@ -171,7 +178,7 @@ fn keep_list<T: Clone>(named: &mut Vec<T>, recorded: &[T]) {
 
 /// Keeps the unnamed routes, and the gateway of each family for which the request has none. All
 /// gateways end up in `desired.gateways`.
-fn keep_routes(
+fn merge_recorded_routes_into_request(
     desired: &mut AttachRequest,
     record: &AttachmentRecord,
     recorded: &AttachLinkOptions,
@@ -212,7 +219,7 @@ fn keep_routes(
 }
 
 /// Adds the attachment's addresses and leases to the request's. An address from `auto` stays one.
-fn keep_addresses(
+fn merge_recorded_addresses_into_request(
     desired: &mut AttachRequest,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
@@ -225,7 +232,7 @@ fn keep_addresses(
         *renamed.unwrap_or(address)
     };
 
-    let own_subnets = list_own_auto_subnets(record, network);
+    let own_subnets = list_user_given_subnets_for_auto_ips(record, network);
     let subnets = own_subnets.as_ref().or(network.map(|spec| &spec.subnets));
     let allocated = subnets.into_iter().flatten();
     let allocated = Vec::from_iter(
@@ -249,7 +256,7 @@ fn keep_addresses(
 
     if keeps_auto || difference.needs_auto_address {
         desired.addresses.push(AddressSpec::Auto);
-        keep_list(&mut desired.subnets, &own_subnets.unwrap_or_default());
+        fill_empty_list_from_record(&mut desired.subnets, &own_subnets.unwrap_or_default());
     } else {
         desired.subnets.clear();
     }
@@ -266,7 +273,7 @@ fn keep_addresses(
 }
 
 /// Returns the subnets that `--subnet` has given to `auto`, which only the addresses still show.
-fn list_own_auto_subnets(
+fn list_user_given_subnets_for_auto_ips(
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
 ) -> Option<Vec<IpNetwork>> {

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::addresses::find_previous_auto_ip;
-use super::compare::{diff_request_against_record, keeps_link};
-use super::facts::AttachmentFacts;
+use super::compare::{diff_request_against_record, requests_same_attach_point_and_kind};
+use super::facts::AttachDecisionInputs;
 use crate::link::names;
 use netpipe_registry::inherited_settings::SettingsInheritanceRecord;
 use netpipe_registry::lease::LeaseKind;
@@ -25,7 +25,7 @@ use netpipe_tenants::ipam::network;
 pub(super) fn describe_unrequested_settings(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    facts: &AttachmentFacts<'_>,
+    facts: &AttachDecisionInputs<'_>,
 ) -> Vec<String> {
     let (networks, network) = (facts.networks, facts.find_network(record));
     let record_without_defaults = facts.strip_network_defaults(record);
@@ -37,10 +37,10 @@ pub(super) fn describe_unrequested_settings(
     // The ordinary comparison cannot tell which addresses `auto` stands for, so find the surplus
     // ones here.
     if request.wants_auto_address() {
-        diff.extras.extend(describe_addresses_beyond_auto(request, record, network));
+        diff.extras.extend(describe_addresses_not_covered_by_auto(request, record, network));
     }
     if request.wants_lease() {
-        add_default_route_extras(&mut diff, request, &record_without_defaults);
+        add_unrequested_default_route_to_diff(&mut diff, request, &record_without_defaults);
     }
 
     if request.mtu.is_none() && facts.default_mtu.is_some_and(|mtu| mtu != record.mtu) {
@@ -49,18 +49,24 @@ pub(super) fn describe_unrequested_settings(
 
     // Add the options that the ordinary comparison ignores.
     let recorded_config = record.to_link_config();
-    diff.add_extra_if(recorded_config.same_subnet && !request.same_subnet, "it has --same-subnet");
-    diff.add_extra_if(recorded_config.no_announce && !request.no_announce, "it has --no-announce");
-    diff.add_extra_if(
+    diff.add_unrequested_setting_message_if(
+        recorded_config.same_subnet && !request.same_subnet,
+        "it has --same-subnet",
+    );
+    diff.add_unrequested_setting_message_if(
+        recorded_config.no_announce && !request.no_announce,
+        "it has --no-announce",
+    );
+    diff.add_unrequested_setting_message_if(
         recorded_config.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
         "it has a DHCP timeout",
     );
 
-    diff.extras.extend(describe_extras_needing_new_link(request, record, networks));
+    diff.extras.extend(describe_omissions_needing_new_link(request, record, networks));
     diff.extras
 }
 
-fn describe_addresses_beyond_auto(
+fn describe_addresses_not_covered_by_auto(
     request: &AttachRequest,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
@@ -85,13 +91,13 @@ fn describe_addresses_beyond_auto(
         .collect()
 }
 
-fn add_default_route_extras(
+fn add_unrequested_default_route_to_diff(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) {
     if !request.default_route {
-        diff.add_unrequested_as_extras(
+        diff.add_diff_message_per_unrequested_item(
             &request.all_gateways(),
             &record.gateways,
             "it has a default route via {}",
@@ -100,8 +106,11 @@ fn add_default_route_extras(
 
     // A request with a metric implies a default route, even without `--default-route`.
     let omits_default = !request.default_route && request.metric.is_none();
-    diff.add_extra_if(record.default_route && omits_default, "it has a default route");
-    diff.add_extra_if(
+    diff.add_unrequested_setting_message_if(
+        record.default_route && omits_default,
+        "it has a default route",
+    );
+    diff.add_unrequested_setting_message_if(
         record.metric.is_some() && request.metric.is_none(),
         "its default route has a metric",
     );
@@ -134,12 +143,12 @@ pub(super) fn describe_unmet_minor_options(
         "it has another DHCP timeout",
     );
     diff.add_conflict_if(
-        !request.requested_reserved_ips().is_empty() && !recorded_config.reserved,
+        !request.ips_allowed_even_if_reserved().is_empty() && !recorded_config.reserved,
         "it lacks --reserved",
     );
 
     if let Some(inherited) = &record.inherited {
-        add_merely_inherited_conflicts(&mut diff, request, record, inherited);
+        add_inherited_only_settings_to_diff(&mut diff, request, record, inherited);
     }
     if record.auto {
         add_missing_subnet_conflicts(&mut diff, request, record);
@@ -151,7 +160,7 @@ pub(super) fn describe_unmet_minor_options(
 ///
 /// They look the same today, but would go away if the network changed, whereas the request asks for
 /// them in their own right.
-fn add_merely_inherited_conflicts(
+fn add_inherited_only_settings_to_diff(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -197,7 +206,7 @@ fn add_missing_subnet_conflicts(
 ///
 /// An example is `--mtu 1500` for a link that has 1500 by default. The settings' values are not
 /// compared.
-pub(super) fn describe_setting_origin_mismatches(
+pub(super) fn describe_explicit_vs_default_settings(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
@@ -223,7 +232,7 @@ pub(super) fn describe_setting_origin_mismatches(
 
 /// Describes the settings that the request omits and that can only be reset to their default by
 /// recreating the link.
-fn describe_extras_needing_new_link(
+fn describe_omissions_needing_new_link(
     request: &AttachRequest,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
@@ -276,14 +285,14 @@ fn describe_extras_needing_new_link(
 pub(super) fn find_custom_mac(record: &AttachmentRecord) -> Option<Mac> {
     let default_mac = match &record.original_nic_state {
         Some(original_nic) => original_nic.mac,
-        None => names::derive_target_mac(&record.owner),
+        None => names::derive_container_side_mac(&record.owner),
     };
     (record.mac != default_mac && !record.shares_parent_mac()).then_some(record.mac)
 }
 
 pub(super) fn find_custom_peer_mac(record: &AttachmentRecord) -> Option<Mac> {
     let peer = record.peer.as_ref()?;
-    let default_mac = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
+    let default_mac = names::derive_container_side_mac(&peer.attachment_id(&record.owner.host));
     (peer.mac != default_mac).then_some(peer.mac)
 }
 
@@ -345,11 +354,11 @@ pub fn can_change_in_place(
 ) -> bool {
     let wants_firewall = !request.no_firewall;
     only_in_place_options_differ(request, record)
-        && keeps_link(request, record)
-        && keeps_default_network(request, record, networks)
+        && requests_same_attach_point_and_kind(request, record)
+        && would_choose_same_network(request, record, networks)
         && wants_firewall == record.firewall
-        && keeps_leases(request, record)
-        && describe_extras_needing_new_link(request, record, networks).is_empty()
+        && requests_same_lease_kinds(request, record)
+        && describe_omissions_needing_new_link(request, record, networks).is_empty()
 }
 
 fn only_in_place_options_differ(request: &AttachRequest, record: &AttachmentRecord) -> bool {
@@ -372,7 +381,7 @@ fn only_in_place_options_differ(request: &AttachRequest, record: &AttachmentReco
 
 /// Returns `false` if the request leaves the network to be chosen, and the choice is not the record's
 /// network. `--network` and `--no-register` are compared with the other options.
-fn keeps_default_network(
+fn would_choose_same_network(
     request: &AttachRequest,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
@@ -384,7 +393,7 @@ fn keeps_default_network(
         == record.network
 }
 
-fn keeps_leases(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+fn requests_same_lease_kinds(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let requested: Vec<_> =
         request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
     let recorded = &record.leasing.requested_kinds;

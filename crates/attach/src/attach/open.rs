@@ -48,13 +48,18 @@ pub fn open_target_for_requests<'a>(
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
     let peer_veth_ends = ctx.registry()?.veth_peers_in_target(&resolved_target.target)?;
-    let mut open_target =
-        open_target_with_known_peer_ends(ctx, resolved_target, requests, records, peer_veth_ends)?;
+    let mut open_target = open_target_netns_without_veth_peer(
+        ctx,
+        resolved_target,
+        requests,
+        records,
+        peer_veth_ends,
+    )?;
 
     let veth_request = requests.iter().find(|request| request.peer.is_some());
     if let (Some(veth_request), Some(peer_target)) = (veth_request, peer_target) {
         open_target.peer =
-            Some(OpenVethPeerTarget::open_for_request(peer_target, &veth_request.peer_addresses)?);
+            Some(OpenVethPeerTarget::open_for_new_pair(peer_target, &veth_request.peer_addresses)?);
     }
     Ok(open_target)
 }
@@ -62,7 +67,7 @@ pub fn open_target_for_requests<'a>(
 /// Takes a snapshot of a target's namespace for the given requests. Unlike
 /// [`open_target_for_requests`], it opens no peer target, and the caller supplies the veth peer
 /// ends that are in the target.
-pub fn open_target_with_known_peer_ends<'a>(
+pub fn open_target_netns_without_veth_peer<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
     requests: &[&AttachRequest],
@@ -105,12 +110,12 @@ fn list_needed_sysctl_keys(
 
     let Some((record, _)) = find_matching_attachment(request, records) else {
         let ifname = choose_ifname(request, resolved_target, netns_state, records, peer_veth_ends);
-        return keys_for(&ifname, TargetLinkPresence::in_netns(&ifname, netns_state));
+        return keys_for(&ifname, TargetLinkPresence::from_netns_snapshot(&ifname, netns_state));
     };
 
     let ifname = &record.owner.ifname;
     let mut keys = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
-    keys.extend(keys_for(ifname, TargetLinkPresence::in_netns(ifname, netns_state)));
+    keys.extend(keys_for(ifname, TargetLinkPresence::from_netns_snapshot(ifname, netns_state)));
     if request.replace {
         // A recreated interface starts with the namespace's default sysctls, so read those too.
         keys.extend(keys_for(ifname, TargetLinkPresence::ToBeCreated));

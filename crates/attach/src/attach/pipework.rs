@@ -53,7 +53,7 @@ fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> 
 /// 2. If the container is not running yet, `run` is repeated with a timeout.
 /// 3. If there is no engine or it does not know the name, `run` is repeated for a cgroup with that
 ///    name, such as an LXC container's.
-pub fn with_container_or_cgroup<T>(
+pub fn run_on_guest_found_by_engine_or_cgroup<T>(
     ctx: &Context,
     guest: &Target,
     mut run: impl FnMut(&Target, Option<Duration>) -> Result<T>,
@@ -68,7 +68,7 @@ pub fn with_container_or_cgroup<T>(
         return Err(error);
     };
 
-    match diagnose_failure(ctx, guest, &error) {
+    match classify_container_lookup_failure(ctx, guest, &error) {
         FailureCause::NotRunningYet => run(guest, Some(CONTAINER_START_TIMEOUT)),
         FailureCause::UnknownToEngine => {
             if let Err(cgroup_error) = cgroup::find_process_and_netns_by_name(name)
@@ -91,7 +91,11 @@ enum FailureCause {
 }
 
 /// Looks the container up again, to find out whether `error` came from resolving it.
-fn diagnose_failure(ctx: &Context, container: &Target, error: &Error) -> FailureCause {
+fn classify_container_lookup_failure(
+    ctx: &Context,
+    container: &Target,
+    error: &Error,
+) -> FailureCause {
     let may_be_lookup_error =
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed);
     if !may_be_lookup_error {

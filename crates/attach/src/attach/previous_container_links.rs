@@ -16,11 +16,11 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
 #[derive(Default)]
-pub(super) struct InheritedLinks {
+pub(super) struct RemovedPreviousContainerLinks {
     removed: Vec<AttachmentRecord>,
 }
 
-impl InheritedLinks {
+impl RemovedPreviousContainerLinks {
     /// Removes the inherited links, and returns the target's remaining records. A link that exactly
     /// matches the request is kept, and so keeps its leases.
     pub fn remove(
@@ -89,7 +89,8 @@ fn restore_removed_link(
     // Mark the record as being repaired, so that crash recovery keeps it.
     let pending =
         AttachmentRecord { state: RecordState::Pending, restoring: true, ..record.clone() };
-    let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
+    let addresses =
+        Vec::from_iter(record.addresses_of_both_link_ends().map(|address| address.ip()));
     let stored_record = None;
     let reservation = ctx.registry()?.reserve_attachment(&pending, stored_record, &addresses)?;
     // Fail if another attachment has taken one of the link's addresses meanwhile.

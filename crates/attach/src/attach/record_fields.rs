@@ -1,9 +1,9 @@
 //! Fills an attachment's record from the request, the target and the host: names, MACs, MTUs and
 //! the state of DHCP.
 
-use super::guards::list_setters_of_new_guards;
+use super::guards::map_requested_guards_to_requester;
 use super::link_checks::{check_ifname_free, reject_ifname_taken_by_veth_peer};
-use crate::link::physical_nic::HostDefaultRoutePolicy;
+use crate::link::physical_nic::DefaultRouteNicMovePolicy;
 use crate::link::{names, nic, physical_nic, veth};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
@@ -11,7 +11,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::{mtu_limits, vlan_filtering};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
-use netpipe_plan::mtu::{DEFAULT_MTU, MtuLimits, fit_new_link};
+use netpipe_plan::mtu::{DEFAULT_MTU, MtuLimits, set_new_link_mtus_in_record};
 use netpipe_registry::lease::{AttachmentDhcpRecord, LeaseKind};
 use netpipe_registry::link_ends::{OriginalNicState, VethPeerRecord};
 use netpipe_registry::nic_link::NicSubinterfaceRecord;
@@ -44,7 +44,7 @@ pub fn choose_ifname(
         .unwrap_or_else(|| netns_state.first_free_ifname(resolved_target, &taken_names))
 }
 
-pub(super) fn choose_free_container_ifname_as_id(
+pub(super) fn choose_ifname_and_build_attachment_id(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -68,8 +68,12 @@ pub(super) fn fill_mtus(
     request: &AttachRequest,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
-    mtu_limits::reject_wide_port(limits, &record.link, request.mtu.map(|mtu| mtu.0))?;
-    fit_new_link(limits, record);
+    mtu_limits::reject_port_raising_foreign_bridge_mtu(
+        limits,
+        &record.link,
+        request.mtu.map(|mtu| mtu.0),
+    )?;
+    set_new_link_mtus_in_record(limits, record);
     Ok(())
 }
 
@@ -92,13 +96,14 @@ pub(super) fn fill_target_and_origin(
     record.engine_network = ctx.origin.engine_network().cloned();
     record.topology = ctx.origin.topology_name().cloned();
     if request.guard_setters.is_none() {
-        record.guard_setters = list_setters_of_new_guards(request, &ctx.origin.guard_setter());
+        record.guard_setters =
+            map_requested_guards_to_requester(request, &ctx.origin.guard_setter());
     }
     record.pipework_for =
         request.is_from_pipework.then(|| target.container.clone().unwrap_or_default());
 }
 
-pub(super) fn fill_host_state(
+pub(super) fn fill_host_ids_and_host_ifname(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -200,9 +205,9 @@ pub(super) fn build_initial_attachment_record(
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
         None => request.link.name.clone(),
     };
-    let network = choose_address_space(request, &link, networks)?;
+    let network = choose_ipam_network_name(request, &link, networks)?;
     let mac = nic::choose_requested_or_parent_mac(request, attach_point, subinterface.as_ref())?;
-    let mac = mac.unwrap_or_else(|| names::derive_target_mac(&owner));
+    let mac = mac.unwrap_or_else(|| names::derive_container_side_mac(&owner));
     let mtu = request.mtu.map_or(DEFAULT_MTU, |mtu| mtu.0);
 
     let mut record = AttachmentRecord {
@@ -216,7 +221,7 @@ pub(super) fn build_initial_attachment_record(
         ..AttachmentRecord::new(request, owner, kind, mac, mtu)
     };
 
-    if kind.has_host_end() {
+    if kind.is_kind_with_veth_end_on_host() {
         let derived = names::derive_host_ifname(&record.owner, netns_cookie)?;
         record.host_ifname = request.host_ifname.clone().or(Some(derived));
         record.host_mac = Some(names::derive_host_end_mac(&record.owner, netns_cookie));
@@ -228,7 +233,7 @@ pub(super) fn build_initial_attachment_record(
     Ok(record)
 }
 
-pub(super) fn choose_address_space(
+pub(super) fn choose_ipam_network_name(
     request: &AttachRequest,
     link: &IfName,
     networks: &NamedNetworkSpecs,
@@ -291,7 +296,7 @@ fn choose_host_ifname(
         return Ok(record.host_ifname.clone());
     }
 
-    let wants_pid_name = record.kind.has_host_end() && request.pid_names;
+    let wants_pid_name = record.kind.is_kind_with_veth_end_on_host() && request.pid_names;
     if wants_pid_name
         && let Some(pid) = open_target.resolved_target.pid()
         && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
@@ -316,9 +321,9 @@ pub(super) fn snapshot_nic_if_moved_to_target(
     };
 
     let default_route = if request.take_default_route {
-        HostDefaultRoutePolicy::AllowLoss
+        DefaultRouteNicMovePolicy::AllowLoss
     } else {
-        HostDefaultRoutePolicy::Protect
+        DefaultRouteNicMovePolicy::Protect
     };
     physical_nic::validate_and_snapshot_nic(
         ctx,
@@ -344,11 +349,11 @@ fn choose_default_mac(
         return Ok(original_nic.mac);
     }
 
-    let mac = names::derive_target_mac(owner);
+    let mac = names::derive_container_side_mac(owner);
     // Outside a plugin call that passes the container's namespace, the derived MAC is used without
     // a check.
     let Some(driver_call) =
-        ctx.origin.driver_call().filter(|driver_call| driver_call.sandbox.is_some())
+        ctx.origin.as_network_driver_call().filter(|driver_call| driver_call.sandbox.is_some())
     else {
         return Ok(mac);
     };

@@ -35,7 +35,7 @@ pub(super) fn replace_attachment(
     old_record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
     // Neither link could be created while their bridge is awaited, so the old one must stay.
-    netpipe_host::ownership::admit_bridge(ctx, &request.link.name)?;
+    netpipe_host::ownership::save_bridge_owner_or_reject_awaited(ctx, &request.link.name)?;
 
     validate_replacement_request(ctx, request, old_record)?;
 
@@ -60,8 +60,9 @@ pub(super) fn replace_attachment(
             )
         },
     );
-    let outcome =
-        result.map_err(|error| restore_and_add_hint(ctx, resolved_target, old_record, error))?;
+    let outcome = result.map_err(|error| {
+        restore_old_attachment_and_add_hint(ctx, resolved_target, old_record, error)
+    })?;
 
     // The old link may have been the container's way to netpipe's DNS server.
     crate::change::network_dns::withdraw_nameservers(ctx, old_record);
@@ -111,7 +112,7 @@ fn create_replacement(
     create_attachment(ctx, &mut open_target, request, &other_records, Some(replaced))
 }
 
-fn restore_and_add_hint(
+fn restore_old_attachment_and_add_hint(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -156,8 +157,11 @@ fn validate_replacement_request(
 
 /// Returns the addresses of `old` that `new` does not have with any prefix length.
 fn list_freed_addresses(old: &AttachmentRecord, new: &AttachmentRecord) -> Vec<IpNetwork> {
-    let kept_ips: Vec<_> = new.all_addresses().map(IpNetwork::ip).collect();
-    old.all_addresses().filter(|address| !kept_ips.contains(&address.ip())).copied().collect()
+    let kept_ips: Vec<_> = new.addresses_of_both_link_ends().map(IpNetwork::ip).collect();
+    old.addresses_of_both_link_ends()
+        .filter(|address| !kept_ips.contains(&address.ip()))
+        .copied()
+        .collect()
 }
 
 fn restore_with_retries(
@@ -195,7 +199,7 @@ pub fn restore_torn_down_attachment(
     // removed.
     let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &stored_record)?;
     let records = registry.attachments_of_target(&resolved_target.target)?;
-    let mode = repair::NetAdminRepairMode::Restore;
+    let mode = repair::NetAdminContainerRepairMode::Restore;
     let repaired =
         repair::repair_attachment(ctx, &mut open_target, &stored_record, &records, mode)?;
     // The link was still intact, so the repair had nothing to do, and has left the record marked as

@@ -5,15 +5,19 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, AttachRequest, IfName, LinkArg, LinkSpec, NetworkName, Target,
-    has_ovs_prefix,
+    name_starts_with_ovs,
 };
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
-    build_for_resolved_link(target, network::resolve_attach_link_arg(ctx, args.link.clone())?, args)
+    build_attach_request_from_args(
+        target,
+        network::resolve_attach_link_arg(ctx, args.link.clone())?,
+        args,
+    )
 }
 
-pub(super) fn build_for_resolved_link(
+pub(super) fn build_attach_request_from_args(
     target: Target,
     resolved_link: ResolvedAttachLinkArg,
     args: AttachLinkArgs,
@@ -37,7 +41,7 @@ pub(super) fn build_for_resolved_link(
     }
 
     reject_peer_options_without_peer(&request)?;
-    super::host_target::validate_and_adapt_request(&mut request)?;
+    super::host_target::validate_host_request_and_set_ifname(&mut request)?;
     request.validated()
 }
 
@@ -89,6 +93,6 @@ pub fn resolve_link_arg_as_network(
 
 /// Returns whether the host has this link, or its name makes netpipe create it as a bridge.
 fn is_or_will_be_host_link(ctx: &Context, name: &IfName) -> Result<bool> {
-    let is_bridge_name = name.as_str().starts_with("br") || has_ovs_prefix(name);
+    let is_bridge_name = name.as_str().starts_with("br") || name_starts_with_ovs(name);
     Ok(is_bridge_name || ctx.has_host_link(name)?)
 }

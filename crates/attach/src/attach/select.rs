@@ -1,7 +1,7 @@
 //! Selects the attachment that a request changes.
 
 use super::compare::find_matching_attachment;
-use super::decision::ChangeMode;
+use super::decision::AttachmentChangeMode;
 use netpipe_base::{Error, Result};
 use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_registry::record::AttachmentRecord;
@@ -15,9 +15,9 @@ use netpipe_spec::{AttachRequest, join_with_commas};
 pub fn select_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
-    mode: ChangeMode,
+    mode: AttachmentChangeMode,
 ) -> Result<Option<&'r AttachmentRecord>> {
-    if mode != ChangeMode::Exact || request.ifname.is_some() {
+    if mode != AttachmentChangeMode::Exact || request.ifname.is_some() {
         return Ok(find_matching_attachment(request, records).map(|(record, _)| record));
     }
 
@@ -32,7 +32,7 @@ pub fn select_attachment<'r>(
 
     let names = candidates
         .iter()
-        .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
+        .map(|record| format!("{} in {}", record.owner.ifname, record.link_name_for_display()));
     let target = &request.target;
     let message = format!("`{target}` has several attachments: {}", join_with_commas(names));
     Err(Error::usage(message).with_hint("pass -i with the name of the interface to change or add"))

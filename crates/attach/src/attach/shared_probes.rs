@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use super::addresses::{find_request_probe_segment, pool_spec_for_request};
+use super::addresses::{find_segment_for_address_probes, pool_spec_for_request};
 use super::host_snapshot::HostSnapshot;
-use super::record_fields::choose_address_space;
+use super::record_fields::choose_ipam_network_name;
 use crate::link::nic;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -20,9 +20,9 @@ use netpipe_sys::netlink::NetlinkSocket;
 
 /// While this exists, a probe also covers the addresses of the announced requests.
 #[must_use]
-pub struct SharedProbes(Context);
+pub struct SharedAddressProbeGuard(Context);
 
-impl SharedProbes {
+impl SharedAddressProbeGuard {
     /// Announces requests that are about to run. Sends nothing, because they may all be satisfied
     /// already.
     pub fn expect<'r>(
@@ -32,7 +32,7 @@ impl SharedProbes {
         let requests =
             Vec::from_iter(requests.into_iter().filter(|request| may_need_probe(request)));
         if requests.len() > 1
-            && let Err(error) = expect_addresses(ctx, &requests)
+            && let Err(error) = register_ips_for_shared_probe(ctx, &requests)
         {
             tracing::debug!(%error, "cannot predict the addresses");
         }
@@ -40,7 +40,7 @@ impl SharedProbes {
     }
 }
 
-impl Drop for SharedProbes {
+impl Drop for SharedAddressProbeGuard {
     fn drop(&mut self) {
         self.0.probes.expected.take();
         self.0.probes.early_answers.take();
@@ -53,7 +53,7 @@ fn may_need_probe(request: &AttachRequest) -> bool {
     has_address && is_on_segment && !request.no_probe
 }
 
-fn expect_addresses(ctx: &Context, requests: &[&AttachRequest]) -> Result<()> {
+fn register_ips_for_shared_probe(ctx: &Context, requests: &[&AttachRequest]) -> Result<()> {
     let netlink = &mut ctx.open_host_netlink()?;
     let mut networks = None;
     for (segment, requests) in group_by_probe_segment(ctx, netlink, requests) {
@@ -98,8 +98,9 @@ fn group_by_probe_segment<'r>(
     for (_, requests) in by_link {
         let cached_link = None;
         let Ok(Some(segment)) =
-            nic::resolve_request_attach_point(ctx, netlink, requests[0], cached_link)
-                .and_then(|point| find_request_probe_segment(ctx, netlink, requests[0], &point))
+            nic::resolve_request_attach_point(ctx, netlink, requests[0], cached_link).and_then(
+                |point| find_segment_for_address_probes(ctx, netlink, requests[0], &point),
+            )
         else {
             continue;
         };
@@ -123,7 +124,7 @@ fn group_by_pool<'r>(
     networks: &NamedNetworkSpecs,
 ) -> Vec<PoolDemand<'r>> {
     let find_pool = |request: &'r AttachRequest| {
-        let name = choose_address_space(request, &request.link.name, networks).ok()??;
+        let name = choose_ipam_network_name(request, &request.link.name, networks).ok()??;
         let registered = networks.iter().find(|(other, _)| *other == name);
         let network = pool_spec_for_request(registered.map(|(_, spec)| spec), request).ok()?;
         Some(((name, network), request))
@@ -158,7 +159,7 @@ impl PoolDemand<'_> {
             from_top: ctx.records.is_awaiting_hosts_after_restore()?,
             ..AddressPool::new(&self.name, &self.network, &used_ips)
         };
-        ahead::expect_free_addresses(ctx, probe_segment, &pool, self.requests.len())
+        ahead::add_free_pool_ips_to_next_probe(ctx, probe_segment, &pool, self.requests.len())
     }
 }
 

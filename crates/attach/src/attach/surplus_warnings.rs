@@ -8,7 +8,7 @@ use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
 
 /// Warns if an attachment has gained an address beside ones that the request omits. Unlike a named
 /// option, an address does not replace its predecessor.
-pub(super) fn warn_of_kept_addresses(
+pub(super) fn warn_if_old_addresses_remain(
     ctx: &Context,
     request: &AttachRequest,
     before: &AttachmentRecord,
@@ -45,7 +45,7 @@ pub(super) fn warn_of_kept_addresses(
 
 /// Warns if a new interface is on the same link as an old one, which the user may have meant to
 /// change.
-pub(super) fn warn_of_old_interface(
+pub(super) fn warn_if_second_interface_on_same_link(
     ctx: &Context,
     request: &AttachRequest,
     outcome: &mut AttachOutcome,
@@ -73,7 +73,7 @@ pub(super) fn warn_of_old_interface(
     outcome.warnings.push(format!(
         "`{ifname}` stays in {}{} with {}; to remove it, run `{}`; with --exact, `attach` moves \
          an interface instead of adding one",
-        old.link_label(),
+        old.link_name_for_display(),
         vlan,
         comma_list_or_dash(old.static_and_leased_addresses()),
         command!("netpipe detach", old.owner.target, ifname)

@@ -84,9 +84,10 @@ impl TargetAttachInputs<'_, '_> {
                 known_records.push(planned.record.clone());
             }
 
-            planned
-                .warnings
-                .extend(multihomed::ports_lose_default_route_warning(&planned.steps, self.records));
+            planned.warnings.extend(multihomed::format_lost_default_route_warning(
+                &planned.steps,
+                self.records,
+            ));
             planned.warnings.extend(other_network_bypasses_vlan_warning(
                 self.open_target,
                 request,
@@ -129,7 +130,7 @@ impl TargetAttachInputs<'_, '_> {
             host_snapshot,
         )?;
         let previous = self.replaced.map(|replaced| replaced.original);
-        inherit_from_replaced_record(&mut draft.record, previous);
+        carry_over_replaced_record_and_health(&mut draft.record, previous);
 
         // When an engine connects a container, no netpipe command stays in the foreground, so a
         // background process, the renewer, must renew the DHCP leases. A replacement keeps the
@@ -155,12 +156,16 @@ impl TargetAttachInputs<'_, '_> {
         // If the target has a record from an earlier run, its DHCP steps may fall back on that
         // run's lease.
         if let Some(previous_run) = &self.open_target.previous_record {
-            lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
+            lease_fallback::let_dhcp_steps_reuse_recorded_leases(
+                ctx,
+                previous_run,
+                &mut planned.steps,
+            );
         }
 
         // If the container engine moves the link into the target, keep only the host's steps,
         // because the engine configures the target's side.
-        if ctx.origin.leaves_link_on_host() {
+        if ctx.origin.is_link_left_on_host_for_engine() {
             planned.steps.retain(is_host_side_step);
             planned.record.saved = SavedNetnsSettings::default();
         }
@@ -169,7 +174,7 @@ impl TargetAttachInputs<'_, '_> {
 }
 
 /// A backend's health carries over to the new record, provided that its namespace is the same.
-fn inherit_from_replaced_record(
+fn carry_over_replaced_record_and_health(
     record: &mut AttachmentRecord,
     previous: Option<&AttachmentRecord>,
 ) {

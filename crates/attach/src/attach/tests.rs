@@ -11,14 +11,14 @@ use super::compare::{
 use super::in_place::needs_new_link;
 use super::link_checks::validate_link_options;
 use super::managed_network;
-use super::omitted_options::{can_change_in_place, describe_setting_origin_mismatches};
+use super::omitted_options::{can_change_in_place, describe_explicit_vs_default_settings};
 use super::record_fields::build_initial_attachment_record;
-use super::request::build_for_resolved_link;
+use super::request::build_attach_request_from_args;
 use crate::link::names;
 use netpipe_base::Result;
 use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
 use netpipe_lookup::nic::ParentNic;
-use netpipe_plan::mtu::{MtuLimits, fit_new_link};
+use netpipe_plan::mtu::{MtuLimits, set_new_link_mtus_in_record};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
     AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicSubinterfaceMode, VethPeerSpec,
@@ -37,7 +37,7 @@ pub(crate) fn parse_request(line: &str) -> AttachRequest {
 
     let resolved_link =
         ResolvedAttachLinkArg { link, network: None, vlan: None, peer, gives_default_route: false };
-    build_for_resolved_link("web".parse().unwrap(), resolved_link, args).unwrap()
+    build_attach_request_from_args("web".parse().unwrap(), resolved_link, args).unwrap()
 }
 
 /// Drafts the record for a command line, with its static addresses, on a host whose NICs have an
@@ -81,7 +81,7 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
         peer,
         &[],
     )?;
-    fit_new_link(&MtuLimits::from_attach_point(&attach_point), &mut record);
+    set_new_link_mtus_in_record(&MtuLimits::from_attach_point(&attach_point), &mut record);
     record.addresses = request.static_addresses().map(|address| address.ip).collect();
     Ok(record)
 }
@@ -95,7 +95,7 @@ fn network_with_subnets(subnets: &str) -> NetworkSpec {
 fn what_is_not_requested_comes_from_the_owner_and_the_link() {
     // A bridge port derives its MAC, host end and network from its owner, link and VLAN.
     let port = draft_record("br0 none --vlan=10").unwrap();
-    assert_eq!((port.mac, port.mtu), (names::derive_target_mac(&port.owner), 1500));
+    assert_eq!((port.mac, port.mtu), (names::derive_container_side_mac(&port.owner), 1500));
     assert_eq!(port.host_ifname, names::derive_host_ifname(&port.owner, 1).ok());
     assert_eq!(port.network, "br0.10".parse().ok());
 
@@ -296,7 +296,7 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
     let lines = ["br0 10.0.0.5/24", "br0 10.0.0.5/24 --mtu 1500"];
     for old in lines {
         for new in lines {
-            let mismatches = describe_setting_origin_mismatches(
+            let mismatches = describe_explicit_vs_default_settings(
                 &parse_request(new),
                 &draft_record(old).unwrap(),
             );

@@ -1,7 +1,7 @@
 //! Brings an existing attachment in line with a request that does not contradict it: sets its
 //! access lists and services, repairs its link, and adds the addresses that it lacks.
 
-use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
+use super::address_retry::{ProbeTiming, accept_reservation_or_prepare_retry};
 use super::compare::AttachRequestDiff;
 use super::extend::plan_address_additions;
 use super::locked_target::add_was_repaired_hint;
@@ -21,7 +21,7 @@ use netpipe_tenants::services;
 
 /// Stores what a repeated request says about an attachment without changing its link. Returns the
 /// new record, or `None` if nothing changed.
-fn write_request_flags_to_store(
+fn save_request_metadata_in_record(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -65,7 +65,7 @@ fn write_request_flags_to_store(
 
 /// Updates an attachment that does not conflict with the request. Access lists and services are set
 /// first, so that a repaired or extended link never runs with the old ones.
-pub(super) fn repair_and_extend(
+pub(super) fn repair_link_and_apply_additions(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -73,7 +73,7 @@ pub(super) fn repair_and_extend(
     records: &[AttachmentRecord],
     mut difference: AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    if !difference.changes_lists_or_services() {
+    if !difference.changes_access_lists_or_services() {
         return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
     }
 
@@ -88,7 +88,7 @@ pub(super) fn repair_and_extend(
 
     // `applied` follows the stored record from step to step.
     let mut applied = record.clone();
-    let result = set_lists_and_services(
+    let result = set_access_lists_and_services(
         ctx,
         open_target,
         record,
@@ -110,7 +110,7 @@ pub(super) fn repair_and_extend(
             Ok(outcome)
         }
         Err(error) => {
-            let error = roll_back_lists_and_services(ctx, record, &applied, error);
+            let error = roll_back_access_lists_and_services(ctx, record, &applied, error);
             new_services.remove_if_unused(ctx);
             Err(error)
         }
@@ -119,7 +119,7 @@ pub(super) fn repair_and_extend(
 
 /// Sets the access lists and then the services of `original`; `None` keeps them. Leaves in `applied`
 /// the record after the last successful change, so that a rollback knows what to undo.
-fn set_lists_and_services(
+fn set_access_lists_and_services(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     original: &AttachmentRecord,
@@ -152,7 +152,7 @@ fn with_record_replaced(
 
 /// Restores the access lists and services of `original` after a failed update. Returns `error`,
 /// with a hint for each part that could not be restored.
-fn roll_back_lists_and_services(
+fn roll_back_access_lists_and_services(
     ctx: &Context,
     original: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -184,7 +184,7 @@ fn repair_and_add_addresses(
     records: &[AttachmentRecord],
     difference: &AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    let updated = write_request_flags_to_store(ctx, open_target, request, record)?;
+    let updated = save_request_metadata_in_record(ctx, open_target, request, record)?;
     let record = updated.as_ref().unwrap_or(record);
 
     // Repair first, so that the additions are planned for an intact link.
@@ -193,7 +193,7 @@ fn repair_and_add_addresses(
         open_target,
         record,
         records,
-        repair::NetAdminRepairMode::Skip,
+        repair::NetAdminContainerRepairMode::Skip,
     )?;
     let record = repaired.as_ref().unwrap_or(record);
 
@@ -210,15 +210,16 @@ fn repair_and_add_addresses(
         add_was_repaired_hint(error, repaired.is_some(), &format!("`{}`", record.owner.ifname))
     };
     loop {
-        let attempt = attempt_extension(ctx, open_target, request, record, difference);
-        let outcome = finish_or_prepare_retry(ctx, open_target, request, timing, attempt);
+        let attempt = attempt_adding_addresses_once(ctx, open_target, request, record, difference);
+        let outcome =
+            accept_reservation_or_prepare_retry(ctx, open_target, request, timing, attempt);
         if let Some(outcome) = outcome.map_err(add_hint)? {
             return Ok(outcome);
         }
     }
 }
 
-fn attempt_extension(
+fn attempt_adding_addresses_once(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -226,7 +227,7 @@ fn attempt_extension(
     difference: &AttachRequestDiff,
 ) -> Result<ReservationOutcome<AttachOutcome>> {
     let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
-    ctx.probes.fail_and_schedule_if_pending()?;
+    ctx.probes.schedule_requested_probes_and_fail_if_any()?;
     let reservation = AttachmentReservation {
         pending: &extension.pending,
         previous: Some(record),

@@ -51,11 +51,15 @@ pub(super) fn tear_down_link(
         release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
     // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
     // missing link.
-    let delete_port = plan::delete_port_step(record);
+    let delete_port = plan::plan_deleting_ovs_port(record);
     let mut ovs_failures = run_ovs_removal(ctx, &mut host_netlink, delete_port.as_slice());
     let mut link_failures = remove_link(ctx, &mut host_netlink, &mut link_netns, presence, record)?;
-    link_failures =
-        physical_nic::filter_failures_to_retry(ctx, &mut host_netlink, record, link_failures)?;
+    link_failures = physical_nic::keep_retryable_nic_failures_warn_rest(
+        ctx,
+        &mut host_netlink,
+        record,
+        link_failures,
+    )?;
 
     // If a step has failed and the link is still there, give up and leave the attachment in place.
     // If the link is gone despite the failure, go on with the cleanup.
@@ -73,11 +77,18 @@ pub(super) fn tear_down_link(
     }
 
     link_failures.append(&mut ovs_failures);
-    clean_up_after_link(ctx, &mut host_netlink, presence, record, link_failures, lease_failures)
+    clean_up_after_link_removal(
+        ctx,
+        &mut host_netlink,
+        presence,
+        record,
+        link_failures,
+        lease_failures,
+    )
 }
 
 /// Cleans up what a removed link leaves behind. Fails with all failures, including the earlier ones.
-fn clean_up_after_link(
+fn clean_up_after_link_removal(
     ctx: &Context,
     host: &mut NetlinkSocket,
     presence: TargetPresence<'_>,
@@ -91,8 +102,8 @@ fn clean_up_after_link(
     failed.extend(veth::restore_peer_sysctls(ctx, record)?);
     failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
     if failed.is_empty() {
-        let table_step = port_security::delete_nft_table_step(record);
-        failed = run_on_host(ctx, host, table_step.as_slice());
+        let table_step = port_security::plan_deleting_port_security_table(record);
+        failed = run_host_steps_best_effort(ctx, host, table_step.as_slice());
     }
     fail_if_any_step_failed(failed)
 }
@@ -105,7 +116,11 @@ fn fail_if_any_step_failed(failed: FailedSteps) -> Result<()> {
     Err(first_error_with_rest_as_hints(errors))
 }
 
-fn run_on_host(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
+fn run_host_steps_best_effort(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    steps: &[Step],
+) -> FailedSteps {
     let no_target = None;
     Executor::new(host, no_target, &ctx.interrupt).run_steps_best_effort(steps)
 }
@@ -173,7 +188,7 @@ fn remove_link(
     };
 
     let steps = match target_netns {
-        Some(_) => teardown::detach_link_steps(record)?,
+        Some(_) => teardown::plan_removing_attachment_link(record)?,
         None => vec![teardown::delete_link_step(record)],
     };
     Ok(Executor::new(host, target_netns, &ctx.interrupt).run_steps_best_effort(&steps))
@@ -188,7 +203,8 @@ fn delete_engine_returned_links(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let missed_driver_call = record.engine_network.is_some() && ctx.origin.driver_call().is_none();
+    let missed_driver_call =
+        record.engine_network.is_some() && ctx.origin.as_network_driver_call().is_none();
     // Only a missed call leaves such a link. A veth pair with a host end was deleted already, and a
     // real NIC must not be deleted.
     if !missed_driver_call || has_veth_end_on_host(record) || record.kind == LinkKind::Phys {
@@ -205,7 +221,7 @@ fn delete_engine_returned_links(
             mark: link.alias,
         });
     }
-    Ok(run_on_host(ctx, host, &steps))
+    Ok(run_host_steps_best_effort(ctx, host, &steps))
 }
 
 /// Restores the routes and sysctls that an attachment displaced in its target.
@@ -246,7 +262,7 @@ fn downgrade_failures_to_warnings(
     for (step, error) in
         failed.extract_if(.., |(_, error)| !fault_injection::is_injected_error(error))
     {
-        let command = step.to_shell_command(&resolved_target.nsenter_prefix());
+        let command = step.to_shell_command(&resolved_target.build_nsenter_command_prefix());
         ctx.warn(format!("{prefix}: `{command}`: {error}"));
     }
     failed
@@ -270,15 +286,15 @@ pub(super) fn delete_unused_host_links_and_rules(
     let mut leaving = records.iter().filter(|record| !record.restoring);
     if let Some(record) = leaving.find(|record| record.enabled_vlan_filtering) {
         let steps = vlan_filtering::plan_disable_after_detach(ctx, host, record, records)?;
-        failed = run_on_host(ctx, host, &steps);
+        failed = run_host_steps_best_effort(ctx, host, &steps);
     }
 
     // Remove the bridge and its rules before the record, so that after any interruption the record
     // still shows what is left to do. After a failure, nothing more is removed.
-    let are_last_users = || registry.are_only_link_users(&owners, &last.link);
+    let are_last_users = || registry.is_link_used_only_by_given_attachments(&owners, &last.link);
     match last.kind {
         LinkKind::Ovs if failed.is_empty() && are_last_users()? => {
-            let delete_bridge = plan::delete_unused_bridge_step(last);
+            let delete_bridge = plan::plan_deleting_unused_ovs_bridge(last);
             failed = run_ovs_removal(ctx, host, delete_bridge.as_slice());
         }
         LinkKind::Bridge => {
@@ -298,7 +314,7 @@ pub(super) fn delete_unused_host_links_and_rules(
     for record in records {
         if failed.is_empty() && record.nic.is_some() {
             let steps = shim_and_vlan_deletion_steps(ctx, host, record, &owners)?;
-            failed = run_on_host(ctx, host, &steps);
+            failed = run_host_steps_best_effort(ctx, host, &steps);
         }
     }
     fail_if_any_step_failed(failed)
@@ -319,8 +335,8 @@ fn clean_up_unused_bridge(
     }
 
     let bridge_existed = links::find(host, &record.link)?.is_some();
-    let steps = teardown::unused_bridge_cleanup_steps(record, rules);
-    let failed = run_on_host(ctx, host, &steps);
+    let steps = teardown::plan_unused_bridge_cleanup(record, rules);
+    let failed = run_host_steps_best_effort(ctx, host, &steps);
 
     // Delete the bridge's record if the bridge was just removed. A bridge that is missing only
     // because of a reboot keeps its record and VLANs.
@@ -395,7 +411,7 @@ pub fn plan_lease_release(
     if record.restoring || may_return || is_inherited {
         return Vec::new();
     }
-    lease::release_and_delete_address_steps(record, kinds)
+    lease::plan_lease_release_and_ip_removal(record, kinds)
 }
 
 /// Returns the steps that delete the host shim and the VLAN links that were created for an
@@ -424,7 +440,7 @@ fn shim_and_vlan_deletion_steps(
 /// Runs removal steps in Open vSwitch. If Open vSwitch is unreachable, only warns, so that the
 /// detach is not blocked: `gc` later finds the leftovers by their owner mark.
 fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
-    let mut failed = run_on_host(ctx, host, steps);
+    let mut failed = run_host_steps_best_effort(ctx, host, steps);
     let unreachable = failed.extract_if(.., |(_, error)| error.kind() == ErrorKind::Unreachable);
     for (step, error) in unreachable {
         ctx.warn(format!(

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::resolv_conf::{
-    self, edit_or_warn, record_container_dns_servers, update_record_and_access_rules,
+    self, edit_resolv_conf_or_warn, record_container_dns_servers, update_record_and_access_rules,
 };
 use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::starting;
@@ -20,20 +20,20 @@ use netpipe_registry::record::AttachmentRecord;
 pub(crate) fn set_up_nameservers(ctx: &Context, record: &mut AttachmentRecord) {
     resolv_conf::add_netpipe_nameserver(ctx, record);
     if record.at_start.is_none() && !ctx.origin.is_from_engine() {
-        deliver_servers(ctx, record);
+        apply_network_dns_servers_to_container(ctx, record);
     }
 }
 
 /// Takes back the name servers that a removed or replaced attachment gave to its container.
 pub(crate) fn withdraw_nameservers(ctx: &Context, former: &AttachmentRecord) {
     if !former.network_dns_servers().is_empty() {
-        update_listed_servers(ctx, former);
+        update_network_servers_in_resolv_conf(ctx, former);
     }
     resolv_conf::remove_netpipe_dns_if_unreachable(ctx, former);
 }
 
 /// Returns the servers of the first of a container's links whose network has any.
-fn choose_servers(links: &[AttachmentRecord]) -> Vec<IpAddr> {
+fn choose_first_network_dns_servers(links: &[AttachmentRecord]) -> Vec<IpAddr> {
     let mut lists = links.iter().map(AttachmentRecord::network_dns_servers);
     let servers = lists.find(|servers| !servers.is_empty());
     servers.unwrap_or_default().to_vec()
@@ -49,9 +49,9 @@ pub fn warn_of_ignored_servers(ctx: &Context, record: &AttachmentRecord, reason:
 
 /// Brings the container's servers in line with the record. The target must not be locked, because
 /// its engine may be asked. A failure only causes a warning.
-pub(crate) fn deliver_servers(ctx: &Context, record: &mut AttachmentRecord) {
+pub(crate) fn apply_network_dns_servers_to_container(ctx: &Context, record: &mut AttachmentRecord) {
     // The engine's driver has answered with the servers, or netpipe's server forwards to them.
-    if record.engine_network.is_some() || update_listed_servers(ctx, record) {
+    if record.engine_network.is_some() || update_network_servers_in_resolv_conf(ctx, record) {
         return;
     }
     if record.network_dns_servers().is_empty() {
@@ -63,7 +63,7 @@ pub(crate) fn deliver_servers(ctx: &Context, record: &mut AttachmentRecord) {
         }
         return;
     }
-    match list_servers_for_first_time(ctx, record) {
+    match add_network_servers_to_resolv_conf(ctx, record) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             warn_of_ignored_servers(ctx, record, &format!("of this error: {error}"));
         }
@@ -73,30 +73,30 @@ pub(crate) fn deliver_servers(ctx: &Context, record: &mut AttachmentRecord) {
 
 /// If the container's file lists a network's servers, replaces them by those that its links have
 /// now, and returns true. Asks no engine.
-fn update_listed_servers(ctx: &Context, record: &AttachmentRecord) -> bool {
+fn update_network_servers_in_resolv_conf(ctx: &Context, record: &AttachmentRecord) -> bool {
     let lists_servers =
         |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| !conf.network_servers.is_empty());
-    let Some(file) = find_known_file(record).filter(lists_servers) else {
+    let Some(file) = find_recorded_resolv_conf_path(record).filter(lists_servers) else {
         return false;
     };
     let read_links = || ctx.registry()?.attachments_of_target(&record.owner.target);
     match read_links() {
-        Ok(links) => edit_or_warn(ctx, &file, |conf| {
-            conf.network_servers = choose_servers(&links);
+        Ok(links) => edit_resolv_conf_or_warn(ctx, &file, |conf| {
+            conf.network_servers = choose_first_network_dns_servers(&links);
         }),
         Err(error) => ctx.warn(format!("`{}` was not updated: {error}", file.display())),
     }
     true
 }
 
-fn find_known_file(record: &AttachmentRecord) -> Option<PathBuf> {
+fn find_recorded_resolv_conf_path(record: &AttachmentRecord) -> Option<PathBuf> {
     match &record.described_in {
         Some(directory) => starting::find_resolv_conf(directory, record.container.as_ref()?),
         None => record.resolv_conf.clone(),
     }
 }
 
-fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
+fn add_network_servers_to_resolv_conf(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
     let container = ctx.connect_engine_for_record(record)?.inspect_container(id, &ctx.interrupt)?;
     // A stopped container gets the servers at its start.
@@ -113,7 +113,7 @@ fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> 
         return Ok(());
     }
     if conf.has_only_docker_nameserver() {
-        answer_in_place_of_docker(ctx, record, container.pid);
+        take_over_docker_embedded_dns(ctx, record, container.pid);
         return Ok(());
     }
     if conf.lists_podman_dns_server() {
@@ -126,8 +126,8 @@ fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> 
     if let Some(updated) = update_record_and_access_rules(ctx, record, store_path)? {
         *record = updated;
         let links = ctx.registry()?.attachments_of_target(&record.owner.target)?;
-        edit_or_warn(ctx, &file, |conf| {
-            conf.network_servers = choose_servers(&links);
+        edit_resolv_conf_or_warn(ctx, &file, |conf| {
+            conf.network_servers = choose_first_network_dns_servers(&links);
         });
     }
     Ok(())
@@ -135,7 +135,11 @@ fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> 
 
 /// Lets netpipe's server answer at the address of Docker's, which has to stay for the names in the
 /// container's Docker networks.
-pub fn answer_in_place_of_docker(ctx: &Context, record: &AttachmentRecord, process: Option<u32>) {
+pub fn take_over_docker_embedded_dns(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    process: Option<u32>,
+) {
     if !is_dns_enabled_on_host(ctx) {
         let reason = "it needs Docker's server, and netpipe's is off; pass `docker run --dns`";
         return warn_of_ignored_servers(ctx, record, reason);

@@ -27,10 +27,10 @@ use netpipe_base::{ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_exec::{Executor, FailedSteps, vlan_notrack};
 use netpipe_lookup::ResolvedTarget;
-use netpipe_plan::update::host_side_update_steps;
+use netpipe_plan::update::plan_host_side_attachment_update;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
@@ -88,19 +88,23 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
                 write!(f, "rolled back to {}", kept.join(","))
             }
             Self::KeptAfterReboot(record) => {
-                write_with_repair_hint(f, "kept from before the reboot", record)
+                format_outcome_with_repair_hint(f, "kept from before the reboot", record)
             }
-            Self::LinkRemoved(record) => {
-                write_with_repair_hint(f, "link removed after an interrupted repair", record)
-            }
-            Self::ReplacementRolledBack(record) => {
-                write_with_repair_hint(f, "rolled back to the attachment that it replaced", record)
-            }
+            Self::LinkRemoved(record) => format_outcome_with_repair_hint(
+                f,
+                "link removed after an interrupted repair",
+                record,
+            ),
+            Self::ReplacementRolledBack(record) => format_outcome_with_repair_hint(
+                f,
+                "rolled back to the attachment that it replaced",
+                record,
+            ),
         }
     }
 }
 
-fn write_with_repair_hint(
+fn format_outcome_with_repair_hint(
     f: &mut std::fmt::Formatter<'_>,
     outcome: &str,
     record: &AttachmentRecord,
@@ -186,7 +190,7 @@ pub fn complete_or_roll_back(
     if record.phase() == LifecyclePhase::Leaving {
         return remove::remove_attachment(
             ctx,
-            optional_target_to_here_or_gone(resolved_target),
+            optional_target_to_presence(resolved_target),
             record,
         )
         .map(|()| AttachmentRecoveryOutcome::Detached);
@@ -226,7 +230,11 @@ pub fn complete_or_roll_back(
             vlan_notrack::sync_nft_table_or_warn(&mut open_target.host_netlink);
         }
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
-        container_guard::sync_guard(ctx, &[(record, None)], &resolved_target.netns)?;
+        container_guard::sync_container_filter_table(
+            ctx,
+            &[(record, None)],
+            &resolved_target.netns,
+        )?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
     roll_back_pending_record(ctx, Some(open_target), record)
@@ -243,7 +251,7 @@ pub fn roll_back_even_if_complete(
     roll_back_pending_record(ctx, Some(open_target), record).map(drop)
 }
 
-fn optional_target_to_here_or_gone(resolved_target: Option<&ResolvedTarget>) -> TargetPresence<'_> {
+fn optional_target_to_presence(resolved_target: Option<&ResolvedTarget>) -> TargetPresence<'_> {
     resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
 
@@ -253,7 +261,7 @@ fn roll_back_pending_record(
     open_target: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
-    let presence = optional_target_to_here_or_gone(
+    let presence = optional_target_to_presence(
         open_target.as_ref().map(|open_target| open_target.resolved_target),
     );
     if let Some(before) = &record.replaces {
@@ -269,14 +277,14 @@ fn roll_back_pending_record(
                 open_target,
                 record,
                 &before,
-                &teardown::detach_link_steps(record)?,
+                &teardown::plan_removing_attachment_link(record)?,
             )?;
             Ok(AttachmentRecoveryOutcome::LinkRemoved(before))
         }
         LifecyclePhase::Extending => {
             let before = copy_record_without_added_ips(record);
-            let mut steps = teardown::roll_back_added_address_steps(record);
-            steps.extend(host_side_update_steps(Some(record), &before)?);
+            let mut steps = teardown::plan_rolling_back_added_addresses(record);
+            steps.extend(plan_host_side_attachment_update(Some(record), &before)?);
             run_rollback_and_restore_record(ctx, open_target, record, &before, &steps)?;
             Ok(AttachmentRecoveryOutcome::AdditionsRolledBack(before))
         }
@@ -297,7 +305,9 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
     }
 
     let remaining = before.clone();
-    before.reserved.retain(|ip| remaining.all_addresses().any(|address| address.ip() == *ip));
+    before
+        .reserved
+        .retain(|ip| remaining.addresses_of_both_link_ends().any(|address| address.ip() == *ip));
 
     let added_lease_kinds = &record.leasing.adding;
     before.leasing.requested_kinds.retain(|kind| !added_lease_kinds.contains(kind));
@@ -320,7 +330,7 @@ fn run_rollback_and_restore_record(
     let mut ips_to_free = record.adding.clone();
     ips_to_free.extend(record.leasing.addresses());
     ips_to_free.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
-    ctx.registry()?.free_addresses(record, &ips_to_free)
+    ctx.registry()?.free_ips_no_longer_in_attachment(record, &ips_to_free)
 }
 
 /// Runs the rollback steps, in the target if it still has the recorded network namespace. Returns the
@@ -365,8 +375,12 @@ fn fail_if_rollback_must_be_repeated(
     record: &AttachmentRecord,
     failed: FailedSteps,
 ) -> Result<()> {
-    let mut failed =
-        physical_nic::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
+    let mut failed = physical_nic::keep_retryable_nic_failures_warn_rest(
+        ctx,
+        &mut ctx.open_host_netlink()?,
+        record,
+        failed,
+    )?;
     // An unreachable Open vSwitch does not block the rollback: `gc` later recognises the port as
     // netpipe's, and removes it.
     failed.retain(|(step, error)| {
@@ -374,7 +388,7 @@ fn fail_if_rollback_must_be_repeated(
             matches!(step, Step::Ovs(_)) && error.kind() == ErrorKind::Unreachable;
         !is_ovs_unreachable
     });
-    first_failed_step_error(failed)
+    fail_with_first_step_error(failed)
 }
 
 /// Frees the addresses in `spaces` whose targets no longer exist. If there are none, frees the
@@ -385,7 +399,7 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
     for space in spaces {
         // Records that cannot be read are skipped.
         for (network, ip, address_record) in
-            registry.used_address_results(Some(space))?.into_iter().flatten()
+            registry.list_used_addresses_with_decode_errors(Some(space))?.into_iter().flatten()
         {
             ctx.interrupt.fail_if_interrupted()?;
             let conflict = registry.build_address_conflict(address_record, &network, ip);
@@ -411,17 +425,17 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
 
 /// Removes the members of the selected networks whose targets no longer exist, which the agent may
 /// not have done yet. Stops at the first attachment that stays, because that keeps its network.
-pub fn remove_abandoned_members(
+pub fn remove_attachments_of_gone_targets(
     ctx: &Context,
     is_selected: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    for (name, spec) in registry.readable_networks()? {
+    for (name, spec) in registry.list_decodable_networks()? {
         if !is_selected(&name, &spec) {
             continue;
         }
         for (network, ip, address_record) in
-            registry.used_address_results(Some(&name))?.into_iter().flatten()
+            registry.list_used_addresses_with_decode_errors(Some(&name))?.into_iter().flatten()
         {
             let is_attached = address_record.owner.is_some();
             let conflict = registry.build_address_conflict(address_record, &network, ip);
@@ -546,7 +560,7 @@ pub fn reclaim_abandoned_published_ports(
 
         // Treat the attachment's first address as if it were in conflict: reclaiming that address
         // removes the whole attachment, which frees its ports too.
-        let address_record = AddressRecord::new_owned_by(&record.owner);
+        let address_record = AddressRecord::new_address_record_for_owner(&record.owner);
         try_free_abandoned_address(
             ctx,
             &ctx.registry()?.build_address_conflict(address_record, network, ip.ip()),
@@ -559,8 +573,9 @@ pub fn reclaim_abandoned_published_ports(
 /// backend of the same service.
 fn publishes_requested_port(record: &AttachmentRecord, request: &AttachRequest) -> bool {
     let is_same_service = record.network == request.network
-        && record.published_ports_service() == request.services.first();
-    let service = if is_same_service { record.published_ports_service_id() } else { None };
+        && record.service_owning_published_ports() == request.services.first();
+    let service =
+        if is_same_service { record.id_of_service_owning_published_ports() } else { None };
     crate::port_clashes::find_port_clash(&request.publish, service.as_ref(), [record]).is_some()
 }
 

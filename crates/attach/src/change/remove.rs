@@ -65,9 +65,9 @@ pub fn roll_back_replacement(
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
 
     // Free the addresses that the replacement had and the previous record does not have.
-    let mut freed: Vec<_> = record.all_addresses().copied().collect();
+    let mut freed: Vec<_> = record.addresses_of_both_link_ends().copied().collect();
     freed.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
-    registry.free_addresses(record, &freed)
+    registry.free_ips_no_longer_in_attachment(record, &freed)
 }
 
 /// Returns whether the requested NIC may still be held by an attachment whose target no longer

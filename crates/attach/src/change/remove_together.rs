@@ -23,7 +23,7 @@ pub(crate) fn remove_attachments(
     requests: &[RemovalRequest<'_>],
 ) -> Vec<Result<()>> {
     if requests.len() > 1
-        && let Ok(results) = run_phases(ctx, requests)
+        && let Ok(results) = run_attachment_removal_phases(ctx, requests)
     {
         return results;
     }
@@ -36,7 +36,7 @@ pub(crate) fn remove_attachments(
             results.push(Err(error.duplicate()));
             continue;
         }
-        match run_phases(ctx, &[(presence, record)]) {
+        match run_attachment_removal_phases(ctx, &[(presence, record)]) {
             Ok(result) => results.extend(result),
             Err(error) => {
                 if error.kind() == ErrorKind::Unreachable {
@@ -51,7 +51,10 @@ pub(crate) fn remove_attachments(
 
 /// # Errors
 /// No removal has begun.
-fn run_phases(ctx: &Context, requests: &[RemovalRequest<'_>]) -> Result<Vec<Result<()>>> {
+fn run_attachment_removal_phases(
+    ctx: &Context,
+    requests: &[RemovalRequest<'_>],
+) -> Result<Vec<Result<()>>> {
     let registry = ctx.registry()?;
     let records = || requests.iter().map(|(_, record)| *record);
     let target_locks = records().map(|record| ctx.lock_target_and_peer(record));
@@ -77,25 +80,27 @@ fn run_phases(ctx: &Context, requests: &[RemovalRequest<'_>]) -> Result<Vec<Resu
         }
     }
 
-    progress.run_for_each(|removal| {
+    progress.run_phase_for_each_removal(|removal| {
         kernel_removal::tear_down_link(ctx, removal.presence, &removal.record)
     });
-    progress.run_for_each_link(|records| {
+    progress.run_phase_once_per_host_link(|records| {
         kernel_removal::delete_unused_host_links_and_rules(ctx, records)
     });
-    progress.run_for_all(|records| publish::withdraw_ports_and_access_lists(ctx, records));
-    progress.run_for_each(|removal| release_tables_in_target(ctx, removal));
+    progress.run_phase_for_all_removals_at_once(|records| {
+        publish::withdraw_ports_and_access_lists(ctx, records)
+    });
+    progress.run_phase_for_each_removal(|removal| release_nft_rules_in_target_netns(ctx, removal));
 
     // If the snapshot fails, so does each read.
     let snapshot = (requests.len() > 1).then(|| ctx.records.take_snapshot());
-    progress.run_for_each(|removal| {
-        displaced_config::transfer_to_other_attachments(ctx, &removal.record)
+    progress.run_phase_for_each_removal(|removal| {
+        displaced_config::hand_saved_settings_to_sibling_links(ctx, &removal.record)
     });
     drop(snapshot);
-    progress.run_for_all(|records| registry.delete_attachments(records));
+    progress.run_phase_for_all_removals_at_once(|records| registry.delete_attachments(records));
 
     for removal in &progress.removals {
-        promiscuous::clear_flag_after_last_user(ctx, &removal.record);
+        promiscuous::disable_promiscuous_after_last_user(ctx, &removal.record);
         // The engine rewrites the `resolv.conf` of a stopped container at its next start.
         if !matches!(removal.presence, TargetPresence::Gone) {
             network_dns::withdraw_nameservers(ctx, &removal.record);
@@ -105,14 +110,19 @@ fn run_phases(ctx: &Context, requests: &[RemovalRequest<'_>]) -> Result<Vec<Resu
 }
 
 /// A link with access lists has tables in the container.
-fn release_tables_in_target(ctx: &Context, removal: &Removal<'_>) -> Result<()> {
+fn release_nft_rules_in_target_netns(ctx: &Context, removal: &Removal<'_>) -> Result<()> {
     let TargetPresence::Here(resolved_target) = removal.presence else {
         return Ok(());
     };
     let record = &removal.record;
     bypass_guard::release_docker_dns_block_of_link(record, &resolved_target.netns)?;
-    let labels = labels::read_lists_outlasting_link(ctx, resolved_target, record);
-    container_guard::release_guard(ctx, record, &labels, &resolved_target.netns)
+    let labels = labels::read_access_lists_left_after_detach(ctx, resolved_target, record);
+    container_guard::sync_container_filter_after_detach(
+        ctx,
+        record,
+        &labels,
+        &resolved_target.netns,
+    )
 }
 
 struct Removal<'a> {
@@ -130,7 +140,7 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
-    fn run_for_each(&mut self, phase: impl Fn(&Removal<'_>) -> Result<()>) {
+    fn run_phase_for_each_removal(&mut self, phase: impl Fn(&Removal<'_>) -> Result<()>) {
         self.removals.retain(|removal| {
             self.results[removal.position] = phase(removal);
             self.results[removal.position].is_ok()
@@ -138,14 +148,17 @@ impl Progress<'_> {
     }
 
     /// If the phase fails for all together, repeats it for each, to find those that are at fault.
-    fn run_for_all(&mut self, phase: impl Fn(&[&AttachmentRecord]) -> Result<()>) {
+    fn run_phase_for_all_removals_at_once(
+        &mut self,
+        phase: impl Fn(&[&AttachmentRecord]) -> Result<()>,
+    ) {
         let records = Vec::from_iter(self.removals.iter().map(|removal| &removal.record));
         if records.len() < 2 || phase(&records).is_err() {
-            self.run_for_each(|removal| phase(&[&removal.record]));
+            self.run_phase_for_each_removal(|removal| phase(&[&removal.record]));
         }
     }
 
-    fn run_for_each_link(&mut self, phase: impl Fn(&[AttachmentRecord]) -> Result<()>) {
+    fn run_phase_once_per_host_link(&mut self, phase: impl Fn(&[AttachmentRecord]) -> Result<()>) {
         let mut by_link: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
         for Removal { position, record, .. } in &self.removals {
             let link = (record.link.clone(), record.kind.to_string());
@@ -156,12 +169,12 @@ impl Progress<'_> {
 
         for (positions, records) in by_link.into_values() {
             if let Err(error) = phase(&records) {
-                self.fail_all(positions, &error);
+                self.mark_removals_failed(positions, &error);
             }
         }
     }
 
-    fn fail_all(&mut self, positions: impl IntoIterator<Item = usize>, error: &Error) {
+    fn mark_removals_failed(&mut self, positions: impl IntoIterator<Item = usize>, error: &Error) {
         for position in positions {
             self.results[position] = Err(error.duplicate());
         }

@@ -44,7 +44,7 @@ pub(super) fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecor
 
 /// Gives a running container the DNS server of the tenant that its VLAN has gained, or takes it away
 /// after a rollback. The caller holds no lock.
-pub(crate) fn follow_tenant(
+pub(crate) fn update_nameserver_after_tenant_change(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &mut AttachmentRecord,
@@ -64,7 +64,7 @@ pub(crate) fn follow_tenant(
         ctx.registry().and_then(|registry| registry.attachments_of_target(&after.owner.target));
     let mut links = links.iter().flatten();
     let next_gateway = links.find_map(|record| server::find_attachment_gateway(ctx, record));
-    edit_or_warn(ctx, &file, |conf| {
+    edit_resolv_conf_or_warn(ctx, &file, |conf| {
         if let Some(listed) = conf.netpipe_server
             && list_network_gateways(before).contains(&listed.server)
         {
@@ -142,12 +142,12 @@ fn point_container_at_netpipe_dns(
         record_container_dns_servers(ctx, record, &container.dns, container.pid);
     }
 
-    list_netpipe_in_file(ctx, record, &file, container.pid, is_only_server)
+    add_netpipe_server_to_resolv_conf_file(ctx, record, &file, container.pid, is_only_server)
 }
 
 /// Adds netpipe's server to `file`, the `resolv.conf` of the container whose first process is
 /// `process`, and stores that path in the record.
-fn list_netpipe_in_file(
+fn add_netpipe_server_to_resolv_conf_file(
     ctx: &Context,
     record: &mut AttachmentRecord,
     file: &Path,
@@ -166,7 +166,7 @@ fn list_netpipe_in_file(
     };
     *record = updated;
 
-    edit_or_warn(ctx, file, |conf| {
+    edit_resolv_conf_or_warn(ctx, file, |conf| {
         // Keep a netpipe server that another link has already put into the file.
         conf.netpipe_server.get_or_insert(NetpipeNameserver { server, process });
         if is_only_server {
@@ -235,10 +235,10 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
         return;
     };
 
-    edit_or_warn(ctx, &file, |conf| {
+    edit_resolv_conf_or_warn(ctx, &file, |conf| {
         if let Some(listed_server) = conf.netpipe_server
             && let Some(remaining) =
-                list_remaining_if_server_is_lost(ctx, former, listed_server.server)
+                list_remaining_links_if_dns_unreachable(ctx, former, listed_server.server)
         {
             let next_gateway =
                 remaining.iter().find_map(|record| server::find_attachment_gateway(ctx, record));
@@ -252,16 +252,17 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
 
 /// Returns the target's remaining attachments if only `former` could reach `server`. Returns `None`
 /// in other cases, and if the store cannot be read.
-fn list_remaining_if_server_is_lost(
+fn list_remaining_links_if_dns_unreachable(
     ctx: &Context,
     former: &AttachmentRecord,
     server: IpAddr,
 ) -> Option<Vec<AttachmentRecord>> {
-    if !can_reach(former, server) {
+    if !is_server_in_attachment_subnet(former, server) {
         return None;
     }
     let remaining = ctx.registry().ok()?.attachments_of_target(&former.owner.target).ok()?;
-    let is_still_reachable = remaining.iter().any(|record| can_reach(record, server));
+    let is_still_reachable =
+        remaining.iter().any(|record| is_server_in_attachment_subnet(record, server));
     (!is_still_reachable).then_some(remaining)
 }
 
@@ -272,7 +273,7 @@ fn list_network_gateways(record: &AttachmentRecord) -> &[IpAddr] {
     }
 }
 
-fn can_reach(record: &AttachmentRecord, server: IpAddr) -> bool {
+fn is_server_in_attachment_subnet(record: &AttachmentRecord, server: IpAddr) -> bool {
     let addresses = record.static_and_leased_addresses();
     addresses.iter().any(|address| address.contains(server))
 }
@@ -299,7 +300,7 @@ pub(super) fn update_nameserver_to_new_gateway(
     if let Some(server) = reachable_gateways.min_by_key(|ip| ip.is_ipv6())
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {
-        edit_or_warn(ctx, &file, |conf| {
+        edit_resolv_conf_or_warn(ctx, &file, |conf| {
             // Replace the line only if it names one of the old gateways, and not that of another
             // link.
             if let Some(listed) = &mut conf.netpipe_server
@@ -313,7 +314,11 @@ pub(super) fn update_nameserver_to_new_gateway(
 
 /// Applies `edit` to the `resolv.conf` at `file`. A missing file is ignored, and any other failure
 /// causes a warning.
-pub(super) fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
+pub(super) fn edit_resolv_conf_or_warn(
+    ctx: &Context,
+    file: &Path,
+    edit: impl FnOnce(&mut ResolvConf),
+) {
     if let Err(error) = ResolvConf::edit_file(file, edit)
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -31,7 +31,7 @@ use netpipe_spec::{AccessLists, NetworkSpec};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::access::container_guard::{self, GuardTableState};
-use netpipe_tenants::ipam::member_settings::has_settings_of;
+use netpipe_tenants::ipam::member_settings::has_inherited_current_network_settings;
 use netpipe_tenants::ipam::network::resolve_bridge_altname;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
@@ -62,7 +62,7 @@ impl<'a> AttachmentReservation<'a> {
         let network = pending.network.as_ref();
         let is_reserved =
             |ip: &IpAddr| previous.is_some_and(|previous| previous.has_address(network, *ip));
-        let ips = pending.all_addresses().map(|ip| ip.ip());
+        let ips = pending.addresses_of_both_link_ends().map(|ip| ip.ip());
         Self { pending, previous, new_ips: ips.filter(|ip| !is_reserved(ip)).collect() }
     }
 }
@@ -102,7 +102,7 @@ pub fn reserve_apply_and_commit(
         Ok(ReservationOutcome::Reserved(results)) => results.targets.as_slice(),
         _ => &[],
     };
-    name_claims.keep_only(ctx, attached.iter().flatten().flatten());
+    name_claims.roll_back_claims_unless_attached(ctx, attached.iter().flatten().flatten());
     outcome
 }
 
@@ -228,7 +228,7 @@ fn activate_finished_records(
     };
 
     let result = activation.and_then(|active_records| {
-        replace_finished_records(transactions, active_records);
+        swap_in_activated_records(transactions, active_records);
         fault_injection::inject_if_due("the commit")
     });
 
@@ -241,7 +241,7 @@ fn activate_finished_records(
     }
 }
 
-fn replace_finished_records(
+fn swap_in_activated_records(
     transactions: &mut [Result<OpenTransaction<'_>>],
     active_records: Vec<AttachmentRecord>,
 ) {
@@ -263,9 +263,9 @@ struct StepPhases<'a> {
 impl<'a> StepPhases<'a> {
     fn split(steps: &'a [Step]) -> Self {
         let (before_commit, after_commit) =
-            split_steps_before(steps, |step| matches!(step, Step::AwaitForwarding { .. }));
+            split_steps_at_first_match(steps, |step| matches!(step, Step::AwaitForwarding { .. }));
         let (links, leases) =
-            split_steps_before(before_commit, |step| matches!(step, Step::Dhcp(_)));
+            split_steps_at_first_match(before_commit, |step| matches!(step, Step::Dhcp(_)));
         Self { links, leases, after_commit }
     }
 }
@@ -333,7 +333,7 @@ impl<'a> OpenTransaction<'a> {
             kept_label_lists: AccessLists::default(),
         };
 
-        match transaction.run_until_commit(
+        match transaction.run_steps_before_commit(
             ctx,
             &phases,
             &involved_targets,
@@ -347,7 +347,7 @@ impl<'a> OpenTransaction<'a> {
 
     /// Prepares the host, creates the links and obtains their leases. Fails if one of the
     /// `involved_targets` has ended meanwhile.
-    fn run_until_commit(
+    fn run_steps_before_commit(
         &mut self,
         ctx: &Context,
         phases: &StepPhases<'_>,
@@ -365,7 +365,7 @@ impl<'a> OpenTransaction<'a> {
             let network = check_network_unchanged(ctx, record, self.reservations[index].previous)?;
             services::allocate::recreate_services_if_removed(ctx, record)?;
             port_claims::claim_fabric_ports(ctx, record)?;
-            self.restrict_dns(record, network.as_ref())?;
+            self.block_docker_dns_if_link_needs_it(record, network.as_ref())?;
             networks.push(network);
         }
 
@@ -375,13 +375,17 @@ impl<'a> OpenTransaction<'a> {
         self.executor.run_steps(phases.links)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
         if let Some(record) = pending.iter().find(|record| !record.own_access_lists().is_empty())
-            && GuardTableState::read(self.netns)?.is_from_labels()
+            && GuardTableState::read(self.netns)?.has_access_lists_from_labels()
         {
             self.kept_label_lists =
-                labels::read_lists_outlasting_link(ctx, involved_targets[0], record);
+                labels::read_access_lists_left_after_detach(ctx, involved_targets[0], record);
         }
         let attachments = pending.iter().copied().zip(networks.iter().map(Option::as_ref));
-        container_guard::sync_guard(ctx, &Vec::from_iter(attachments), self.netns)?;
+        container_guard::sync_container_filter_table(
+            ctx,
+            &Vec::from_iter(attachments),
+            self.netns,
+        )?;
         self.request_leases(phases.leases, bridge_locks)?;
 
         for target in involved_targets {
@@ -392,7 +396,7 @@ impl<'a> OpenTransaction<'a> {
 
     /// Blocks Docker's DNS if the new link needs that, and sets `needs_netpipe_dns`. Runs before the
     /// link exists.
-    fn restrict_dns(
+    fn block_docker_dns_if_link_needs_it(
         &mut self,
         record: &AttachmentRecord,
         network: Option<&NetworkSpec>,
@@ -440,8 +444,12 @@ impl<'a> OpenTransaction<'a> {
             }
 
             let guard_rollback = match reservation.previous {
-                Some(previous) => container_guard::sync_guard(ctx, &[(previous, None)], self.netns),
-                None => container_guard::release_guard(
+                Some(previous) => container_guard::sync_container_filter_table(
+                    ctx,
+                    &[(previous, None)],
+                    self.netns,
+                ),
+                None => container_guard::sync_container_filter_after_detach(
                     ctx,
                     reservation.pending,
                     &self.kept_label_lists,
@@ -505,16 +513,19 @@ pub(super) fn check_network_unchanged(
     previous: Option<&AttachmentRecord>,
 ) -> Result<Option<NetworkSpec>> {
     let needs_managed_network = record.tenant.is_some() || !record.publish.is_empty();
-    let inherits = inherits_new_settings(record, previous);
+    let inherits = has_newly_inherited_network_settings(record, previous);
     let Some(name) = record.network.as_ref().filter(|_| needs_managed_network || inherits) else {
         return Ok(None);
     };
 
     if let Some(network) = ctx.registry()?.network_record(name)?
-        && (!needs_managed_network || network_still_fits(&network, record))
+        && (!needs_managed_network || network_still_matches_attachment(&network, record))
         && (!inherits
-            || has_settings_of(record, &network.spec)
-            || has_settings_of(record, &resolve_bridge_altname(ctx, network.spec.clone())?))
+            || has_inherited_current_network_settings(record, &network.spec)
+            || has_inherited_current_network_settings(
+                record,
+                &resolve_bridge_altname(ctx, network.spec.clone())?,
+            ))
     {
         return Ok(needs_managed_network.then_some(network.spec));
     }
@@ -524,7 +535,7 @@ pub(super) fn check_network_unchanged(
 
 /// Returns whether `record` has just taken settings from its network. Those that it keeps from
 /// `previous` may be outdated, which is drift and no race.
-pub(super) fn inherits_new_settings(
+pub(super) fn has_newly_inherited_network_settings(
     record: &AttachmentRecord,
     previous: Option<&AttachmentRecord>,
 ) -> bool {
@@ -536,7 +547,7 @@ pub(super) fn inherits_new_settings(
 }
 
 /// Returns whether the network is still managed, and still has the record's tenant and link.
-fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
+fn network_still_matches_attachment(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
     let spec = &network.spec;
     let is_in_subnet =
         |address: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(address.ip()));
@@ -552,7 +563,10 @@ fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> boo
     spec.is_managed() && spec.tenant == record.tenant && has_same_link
 }
 
-fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
+fn split_steps_at_first_match(
+    steps: &[Step],
+    predicate: impl Fn(&Step) -> bool,
+) -> (&[Step], &[Step]) {
     steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }
 
@@ -563,7 +577,7 @@ fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[S
 /// needed is turned off.
 pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
-        displaced_config::transfer_to_other_attachments(ctx, before)?;
+        displaced_config::hand_saved_settings_to_sibling_links(ctx, before)?;
         let mut host = ctx.open_host_netlink()?;
         let steps = vlan_filtering::plan_disable_after_detach(
             ctx,
@@ -597,7 +611,7 @@ fn undo_record_and_ip_reservation(
     };
 
     registry.update_attachment(&stored, previous)?;
-    let mut new_addresses: Vec<_> = stored.all_addresses().copied().collect();
+    let mut new_addresses: Vec<_> = stored.addresses_of_both_link_ends().copied().collect();
     new_addresses.retain(|ip| reservation.new_ips.contains(&ip.ip()));
-    registry.free_addresses(pending, &new_addresses)
+    registry.free_ips_no_longer_in_attachment(pending, &new_addresses)
 }

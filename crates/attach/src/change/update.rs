@@ -91,7 +91,7 @@ pub fn update_attachment(
 
     after.saved = update::routes_and_sysctls_still_displaced(before, &after);
     let prepared = PreparedUpdate::new(ctx, resolved_target, before, &after)?;
-    save_displaced_config(&mut after, &prepared.plan);
+    add_overwritten_settings_to_record(&mut after, &prepared.plan);
 
     ctx.interrupt.fail_if_interrupted()?;
     let name_claims = crate::name_claims::claim_names(ctx, [(&after, Some(before))])?;
@@ -108,9 +108,9 @@ pub fn update_attachment(
 
 /// Adds to `record.saved` the sysctl values and the other links' routes that the plan will overwrite,
 /// so that a detach can restore them.
-fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
+fn add_overwritten_settings_to_record(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
     let steps = [&plan.steps[..], &plan.optional_steps].concat();
-    let mut displaced = displaced_config::collect_from_steps(record, &steps);
+    let mut displaced = displaced_config::collect_settings_overwritten_by_steps(record, &steps);
     // The link's own routes go away with it, and a route that the plan deletes and adds again is
     // still there, so neither needs restoring.
     displaced.routes.retain(|route| {
@@ -145,10 +145,12 @@ fn reserve_and_apply_update(
         fault_injection::inject_if_due("the reservation")?;
         // New addresses and settings came from the network as it was, and another process may have
         // changed it since.
-        if !new_ips.is_empty() || transaction::inherits_new_settings(pending, Some(before)) {
+        if !new_ips.is_empty()
+            || transaction::has_newly_inherited_network_settings(pending, Some(before))
+        {
             transaction::check_network_unchanged(ctx, pending, Some(before))?;
         }
-        prepared.apply_and_activate(ctx, before, pending)
+        prepared.apply_update_and_activate_record(ctx, before, pending)
     };
     // The record is written now, so any failure must be undone.
     apply().map(ReservationOutcome::Reserved).map_err(|error| {
@@ -180,7 +182,7 @@ pub(super) fn resume_interrupted_update(
         if before.addresses != pending.addresses {
             prepared.plan.steps.extend(prepared.promote_secondaries_reset_step(pending));
         }
-        prepared.apply_and_activate(ctx, before, pending)
+        prepared.apply_update_and_activate_record(ctx, before, pending)
     };
 
     let error = match resume() {
@@ -214,7 +216,7 @@ fn undo_update(
 
     ctx.registry()?.update_attachment(pending, &reverting)?;
     PreparedUpdate::new(ctx, resolved_target, &failed, &reverting)?
-        .apply_and_activate(ctx, &failed, &reverting)
+        .apply_update_and_activate_record(ctx, &failed, &reverting)
 }
 
 struct PreparedUpdate<'p> {
@@ -271,9 +273,9 @@ impl<'p> PreparedUpdate<'p> {
         after: &AttachmentRecord,
     ) -> Result<Self> {
         let before_tables = if has_lost_host_end(ctx, after)? {
-            Vec::from_iter(port_security::delete_nft_table_step(before))
+            Vec::from_iter(port_security::plan_deleting_port_security_table(before))
         } else {
-            update::host_side_update_steps(Some(before), after)?
+            update::plan_host_side_attachment_update(Some(before), after)?
         };
         let plan = LinkUpdatePlan { before_tables, ..LinkUpdatePlan::default() };
         Ok(Self { open_target: None, plan })
@@ -293,7 +295,7 @@ impl<'p> PreparedUpdate<'p> {
         let was_left_enabled =
             current_value != default_value && record.required_sysctl_value(&key).is_none();
         was_left_enabled.then(|| {
-            Step::new_set_sysctl(
+            Step::build_set_sysctl_step(
                 NetnsSide::Target,
                 Sysctl::new(key, default_value.clone()),
                 current_value,
@@ -302,7 +304,7 @@ impl<'p> PreparedUpdate<'p> {
     }
 
     /// Changes the host and the link from `before` to `pending`, and returns the activated record.
-    fn apply_and_activate(
+    fn apply_update_and_activate_record(
         mut self,
         ctx: &Context,
         before: &AttachmentRecord,
@@ -361,7 +363,7 @@ fn change_link_in_target(
     pending: &AttachmentRecord,
 ) -> Result<()> {
     let netns = &open_target.resolved_target.netns;
-    container_guard::sync_guard(ctx, &[(pending, None)], netns)?;
+    container_guard::sync_container_filter_table(ctx, &[(pending, None)], netns)?;
 
     let mut executor = open_target.executor(ctx);
     let outcome = executor.run_steps(&plan.steps);

@@ -60,13 +60,13 @@ pub fn plan_in_place_link_update(
 
     let router_steps = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
-            update::router_port_update_steps(before, after, port, router)
+            update::plan_router_port_update(before, after, port, router)
         }
         _ => RouterPortUpdateSteps::default(),
     };
     let mut plan = LinkUpdatePlan {
         before_tables: [
-            update::host_side_update_steps(Some(before), after)?,
+            update::plan_host_side_attachment_update(Some(before), after)?,
             router_steps.before_lists,
         ]
         .concat(),
@@ -79,7 +79,13 @@ pub fn plan_in_place_link_update(
         plan.steps.extend(netns_plan.steps);
         plan.sibling_updates = netns_plan.sibling_updates;
     } else if netns_config_differs(before, after) {
-        add_self_managed_netns_changes(ctx, &mut plan, before, after, &open_target.netns_state)?;
+        plan_changes_in_net_admin_container(
+            ctx,
+            &mut plan,
+            before,
+            after,
+            &open_target.netns_state,
+        )?;
     }
 
     let host_routes =
@@ -105,7 +111,7 @@ pub fn list_needed_sysctl_keys(
     keys
 }
 
-fn add_self_managed_netns_changes(
+fn plan_changes_in_net_admin_container(
     ctx: &Context,
     plan: &mut LinkUpdatePlan,
     before: &AttachmentRecord,
@@ -163,7 +169,12 @@ fn step_would_bypass_vpn(
             let container_removed_default =
                 recorded_defaults.iter().any(|old| !netns_state.has_route(dev, old));
             container_removed_default
-                || competes_with_other_default(&new.route, before, &recorded_defaults, netns_state)
+                || competes_with_other_default_route(
+                    &new.route,
+                    before,
+                    &recorded_defaults,
+                    netns_state,
+                )
         }
         _ => false,
     }
@@ -171,7 +182,7 @@ fn step_would_bypass_vpn(
 
 /// Returns whether the default route `new` is an additional one without a metric, in a target where
 /// another link has a default route.
-fn competes_with_other_default(
+fn competes_with_other_default_route(
     new: &Route,
     before: &AttachmentRecord,
     recorded_defaults: &[Route],
@@ -225,9 +236,9 @@ fn plan_netns_changes(
 
     // This update may stop overriding some routes and sysctls in the target, so plan the steps that
     // restore their saved originals.
-    let released_config_record = copy_with_only_released_config(before, after);
+    let released_config_record = copy_record_with_only_dropped_settings(before, after);
     let shared_sysctls = displaced_config::load_shared_sysctl_keys(ctx, &released_config_record)?;
-    let restore_steps = teardown::restore_routes_and_sysctls_steps(
+    let restore_steps = teardown::plan_restoring_routes_and_sysctls(
         &released_config_record,
         &shared_sysctls,
         netns_state,
@@ -241,7 +252,8 @@ fn plan_netns_changes(
         if sibling.owner == after.owner {
             continue;
         }
-        let updated = update_saved_config_of_sibling(&sibling, &released_config_record, after);
+        let updated =
+            copy_sibling_with_updated_saved_config(&sibling, &released_config_record, after);
         if updated != sibling {
             plan.sibling_updates.push((sibling, updated.clone()));
         }
@@ -262,7 +274,7 @@ fn plan_netns_changes(
 
 /// Returns the old record, reduced to the saved routes and sysctls that the new record drops. The
 /// functions that plan a detach can then plan the restoration of just those.
-fn copy_with_only_released_config(
+fn copy_record_with_only_dropped_settings(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
@@ -277,7 +289,7 @@ fn copy_with_only_released_config(
 /// Returns a copy of `sibling`, another attachment of the same target, with updates to the routes
 /// and sysctls that it restores at its detach. It must not restore a default route that the updated
 /// link no longer has.
-fn update_saved_config_of_sibling(
+fn copy_sibling_with_updated_saved_config(
     sibling: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -338,27 +350,32 @@ fn plan_mtu_and_shaping(
         return Ok(steps);
     };
 
-    if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
-        steps.push(Step::new_set_mtu(NetnsSide::Target, ifname, after.target_side_mtu(), link.mtu));
+    if before.mtu != after.mtu && link.mtu != after.interface_mtu_capped_by_dhcp() {
+        steps.push(Step::build_set_mtu_step(
+            NetnsSide::Target,
+            ifname,
+            after.interface_mtu_capped_by_dhcp(),
+            link.mtu,
+        ));
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in
     // net/ipv6/addrconf.c).
     let regains_ipv6 = before.mtu < IPV6_MIN_MTU
         && link.mtu < IPV6_MIN_MTU
-        && after.target_side_mtu() >= IPV6_MIN_MTU;
+        && after.interface_mtu_capped_by_dhcp() >= IPV6_MIN_MTU;
     if regains_ipv6 && netns_state.has_ipv6() && !after.accepts_ra() {
         let ignore_ra = Sysctl::new(format!("net/ipv6/conf/{ifname}/accept_ra"), "0");
         let value_for_rollback = "0";
-        steps.push(Step::new_set_sysctl(NetnsSide::Target, ignore_ra, value_for_rollback));
+        steps.push(Step::build_set_sysctl_step(NetnsSide::Target, ignore_ra, value_for_rollback));
     }
 
     // Plan the qdiscs, which depend on the MTU too.
     let desired = shaping::desired_qdiscs(after)?;
-    let current = netns_state.root_qdisc(link.index).netpipe_shaping();
+    let current = netns_state.classify_root_qdisc_owner(link.index).netpipe_shaping();
     if (before.shape != after.shape || before.mtu != after.mtu)
         && !desired.matches_within_rounding(&current)
     {
-        steps.push(shaping::set_qdiscs_step(ifname, desired, current));
+        steps.push(shaping::build_qdisc_change_step(ifname, desired, current));
     }
     Ok(steps)
 }
@@ -381,7 +398,7 @@ fn plan_address_and_route_changes(
     let mut early_removals = Vec::new();
     let mut late_removals = Vec::new();
     for removal in policy_routing_step::plan_route_and_rule_removals(before, after, netns_state) {
-        if empties_reused_table(&removal, after) {
+        if deletes_route_in_table_still_used(&removal, after) {
             early_removals.push(Step::Policy(removal));
         } else {
             late_removals.push(Step::Policy(removal));
@@ -392,7 +409,8 @@ fn plan_address_and_route_changes(
     // overrides. Plan the remaining steps against a simulation of the result.
     let stale_routes = update::find_routes_to_delete_first(before, after, netns_state);
     early_removals.extend(stale_routes.into_iter().map(Step::DelRoute));
-    for removal in iproute_edits::plan_removal_of_ended_edits(before, after, netns_state) {
+    for removal in iproute_edits::plan_deleting_routes_of_dropped_edits(before, after, netns_state)
+    {
         if !early_removals.contains(&removal) {
             early_removals.insert(0, removal);
         }
@@ -404,7 +422,7 @@ fn plan_address_and_route_changes(
     let additions =
         plan_missing_sysctls_and_routes(after, others, &missing_addresses, &simulated_state)?;
     let address_steps =
-        update::address_update_steps(before, after, &missing_addresses, &simulated_state);
+        update::plan_in_place_address_change(before, after, &missing_addresses, &simulated_state);
 
     // Temporary placeholder addresses and routes are added before all other changes, and deleted
     // after them. The addresses change before the routes that depend on them.
@@ -433,7 +451,10 @@ fn list_missing_addresses(
     missing
 }
 
-fn empties_reused_table(removal: &PolicyRoutingStep, after: &AttachmentRecord) -> bool {
+fn deletes_route_in_table_still_used(
+    removal: &PolicyRoutingStep,
+    after: &AttachmentRecord,
+) -> bool {
     let PolicyRoutingStep::DelRoute { route, .. } = removal else {
         return false;
     };
@@ -463,7 +484,7 @@ fn plan_missing_sysctls_and_routes(
     missing_defaults.retain(|default_route| {
         let route = default_route.to_route(default_routes::metrics_for_attachment(after));
         let already_exists = route.is_ok_and(|route| netns_state.has_route(dev, &route));
-        !after.is_routed_by_docker() && !already_exists
+        !after.are_default_routes_managed_by_docker() && !already_exists
     });
 
     let mut additions = AdditionSteps::default();
@@ -502,6 +523,6 @@ fn plan_disable_ipv6(
         && after.required_sysctl_value(&key).is_none();
     // The `"0"` is the value that a rollback restores: IPv6 enabled.
     should_disable.then(|| {
-        Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default_value.clone()), "0")
+        Step::build_set_sysctl_step(NetnsSide::Target, Sysctl::new(key, default_value.clone()), "0")
     })
 }

@@ -5,15 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    InterfaceSelector, delete_dismissed_markers, delete_freed_compose_objects, detach_interfaces,
-    format_error_prefix, load_detachable_records, select_own_links_and_incoming_veths,
+    InterfaceSelector, delete_eviction_markers_on_detach, delete_leftovers_of_stopped_services,
+    detach_interfaces, format_error_prefix, load_detachable_records,
+    select_own_links_and_incoming_veths,
 };
 use crate::change::remove_together::{self, RemovalRequest};
 use netpipe_base::Result;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::target_state::TargetPresence;
-use netpipe_context::undo::{first_error_with_rest_as_hints, first_failed_step_error};
+use netpipe_context::undo::{fail_with_first_step_error, first_error_with_rest_as_hints};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_lookup::ResolvedTarget;
@@ -33,9 +34,9 @@ pub fn detach_from_targets(ctx: &Context, requests: &[DetachRequest<'_>]) -> Vec
     let mut results = Vec::new();
     for batch in requests.chunks(MAX_TARGETS_PER_BATCH) {
         // A request that the batch has not begun runs alone, and then reports its own error.
-        let mut finished = detach_ready_targets(ctx, batch).unwrap_or_default();
+        let mut finished = detach_batchable_targets_together(ctx, batch).unwrap_or_default();
         if !finished.is_empty() {
-            delete_freed_compose_objects(ctx);
+            delete_leftovers_of_stopped_services(ctx);
         }
 
         for (position, (target, selector)) in batch.iter().enumerate() {
@@ -55,7 +56,7 @@ struct ReadyTarget {
 }
 
 /// Detaches together the targets that need nothing unusual. Returns their results by position.
-fn detach_ready_targets(
+fn detach_batchable_targets_together(
     ctx: &Context,
     requests: &[DetachRequest<'_>],
 ) -> Result<BTreeMap<usize, Result<()>>> {
@@ -69,7 +70,7 @@ fn detach_ready_targets(
     let snapshot = ctx.records.take_snapshot()?;
     for (position, request) in requests.iter().enumerate() {
         ctx.interrupt.fail_if_interrupted()?;
-        if let Ok(Some(lookup)) = resolve_unless_veth_peer(ctx, *request) {
+        if let Ok(Some(lookup)) = resolve_target_unless_veth_peer_end(ctx, *request) {
             lookups.push((position, lookup));
         }
     }
@@ -88,7 +89,7 @@ fn detach_ready_targets(
     for (position, resolved_target, recorded_name, lock) in locked {
         let (_, selector) = requests[position];
         if let Ok(records) = load_detachable_records(ctx, &recorded_name, selector)
-            && fits_batch(&resolved_target, &records)
+            && can_detach_target_in_batch(&resolved_target, &records)
         {
             let ready = ReadyTarget { resolved_target, records, _lock: lock };
             targets.push((position, ready));
@@ -110,14 +111,15 @@ fn detach_ready_targets(
         let presence = TargetPresence::Here(&ready.resolved_target);
         removals.extend(ready.records.iter().map(|record| (presence, record)));
     }
-    let mut outcomes = finish_removals(ctx, &removals).into_iter();
+    let mut outcomes = finish_removals_after_batch_deletion(ctx, &removals).into_iter();
 
     for (position, ready) in targets {
         let (target, selector) = requests[position];
         let deletion = deletion.take().unwrap_or(Ok(()));
         let result = with_error_context(&format_error_prefix(target), || {
-            let removed = collect_removed(ready.records, &mut outcomes, deletion)?;
-            delete_dismissed_markers(ctx, target, selector, &removed)
+            let removed =
+                combine_removal_results_of_target(ready.records, &mut outcomes, deletion)?;
+            delete_eviction_markers_on_detach(ctx, target, selector, &removed)
         });
         results.insert(position, result);
     }
@@ -125,7 +127,7 @@ fn detach_ready_targets(
 }
 
 /// Returns the target with its recorded name, or `None` if the request selects another target's link.
-fn resolve_unless_veth_peer(
+fn resolve_target_unless_veth_peer_end(
     ctx: &Context,
     (target, selector): DetachRequest<'_>,
 ) -> Result<Option<(ResolvedTarget, Target)>> {
@@ -134,11 +136,14 @@ fn resolve_unless_veth_peer(
         return Ok(None);
     }
     let resolved_target = ctx.resolve_target(target, None)?;
-    let recorded_name = ctx.recorded_name_of_resolved(&resolved_target)?;
+    let recorded_name = ctx.find_name_target_is_recorded_under(&resolved_target)?;
     Ok(Some((resolved_target, recorded_name)))
 }
 
-fn fits_batch(resolved_target: &ResolvedTarget, records: &[AttachmentRecord]) -> bool {
+fn can_detach_target_in_batch(
+    resolved_target: &ResolvedTarget,
+    records: &[AttachmentRecord],
+) -> bool {
     let fits = |record: &AttachmentRecord| {
         record.container == resolved_target.container && batchable_host_end(record).is_some()
     };
@@ -161,8 +166,8 @@ pub(super) fn remove_attachments(
     }
 
     let removals = Vec::from_iter(records.iter().map(|record| (presence, record)));
-    let mut outcomes = finish_removals(ctx, &removals).into_iter();
-    collect_removed(records, &mut outcomes, deletion)
+    let mut outcomes = finish_removals_after_batch_deletion(ctx, &removals).into_iter();
+    combine_removal_results_of_target(records, &mut outcomes, deletion)
 }
 
 fn mark_detaching<'r>(
@@ -175,7 +180,10 @@ fn mark_detaching<'r>(
 
 /// Removes what the batch has left of each attachment, in rounds that take one from each target.
 /// Goes on after a failure, so that one broken link does not keep the others attached.
-fn finish_removals(ctx: &Context, removals: &[RemovalRequest<'_>]) -> Vec<Result<()>> {
+fn finish_removals_after_batch_deletion(
+    ctx: &Context,
+    removals: &[RemovalRequest<'_>],
+) -> Vec<Result<()>> {
     let mut results = BTreeMap::new();
     let mut waiting = Vec::from_iter(removals.iter().copied().enumerate());
     while !waiting.is_empty() {
@@ -189,7 +197,7 @@ fn finish_removals(ctx: &Context, removals: &[RemovalRequest<'_>]) -> Vec<Result
 }
 
 /// Takes an outcome for each of a target's `records`. Returns the records, or all errors as one.
-fn collect_removed(
+fn combine_removal_results_of_target(
     records: Vec<AttachmentRecord>,
     outcomes: &mut impl Iterator<Item = Result<()>>,
     batch_deletion: Result<()>,
@@ -226,13 +234,13 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
         let is_own = move |link: &Link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark));
         Some((name.clone(), is_own))
     });
-    let names = links::select_own(&mut netlink, candidates);
+    let names = links::filter_link_names_still_owned(&mut netlink, candidates);
     if names.is_empty() {
         return Ok(());
     }
     let steps = [Step::DelLinks { names }];
     let no_target = None;
-    first_failed_step_error(
+    fail_with_first_step_error(
         Executor::new(&mut netlink, no_target, &ctx.interrupt).run_steps_best_effort(&steps),
     )
 }

@@ -84,7 +84,7 @@ fn plan_commands_for_target(
     // Steps inside the target are printed with an `nsenter` command, which only a running target
     // has.
     let nsenter = match presence {
-        TargetPresence::Here(resolved_target) => resolved_target.nsenter_prefix(),
+        TargetPresence::Here(resolved_target) => resolved_target.build_nsenter_command_prefix(),
         TargetPresence::Gone | TargetPresence::Unknown => NsenterPrefix::NONE.clone(),
     };
     Ok(messages::steps_to_shell_commands(&steps, &nsenter))
@@ -171,7 +171,7 @@ impl<'a> DetachSimulation<'a> {
     fn simulate_link_removal(&mut self, ctx: &Context) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for record in self.selected {
-            steps.extend(self.orphaned_link_steps(ctx, record)?);
+            steps.extend(self.plan_cleanup_of_links_outliving_target(ctx, record)?);
 
             // Releasing a lease needs the interface in the target.
             let ifname = &record.owner.ifname;
@@ -183,7 +183,7 @@ impl<'a> DetachSimulation<'a> {
                 ));
             }
             if self.ovs_state.has_port(record) {
-                steps.extend(ovs::delete_port_step(record));
+                steps.extend(ovs::plan_deleting_ovs_port(record));
             }
             steps.extend(self.simulate_link_deletion(record)?);
         }
@@ -205,7 +205,7 @@ impl<'a> DetachSimulation<'a> {
             return Ok(Vec::new());
         }
 
-        let mut steps = teardown::detach_link_steps(record)?;
+        let mut steps = teardown::plan_removing_attachment_link(record)?;
         // The caller handles the Open vSwitch port.
         steps.retain(|step| !matches!(step, Step::Ovs(_)));
         if side == NetnsSide::Host {
@@ -216,7 +216,11 @@ impl<'a> DetachSimulation<'a> {
 
     /// Returns the steps for links that outlived the target: a veth pair's peer end, or a NIC that
     /// the kernel returned to the host.
-    fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
+    fn plan_cleanup_of_links_outliving_target(
+        &self,
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
         // The target still has the recorded namespace, so nothing has outlived it.
         if let Some(netns_state) = &self.netns_state
@@ -225,22 +229,22 @@ impl<'a> DetachSimulation<'a> {
             return Ok(Vec::new());
         }
 
-        if let Some(peer_record) = record.peer_view()
+        if let Some(peer_record) = record.attachment_seen_from_veth_peer()
             && let TargetState::Here(resolved_target) =
                 target_state::query_for_record(ctx, &peer_record)?
         {
-            return Ok(vec![veth_step::step_in_peer_netns(
-                &resolved_target.nsenter_prefix(),
+            return Ok(vec![veth_step::wrap_step_for_peer_netns(
+                &resolved_target.build_nsenter_command_prefix(),
                 teardown::delete_link_step(&peer_record),
             )]);
         }
         if record.kind == LinkKind::Phys {
-            return self.returned_nic_steps(record);
+            return self.plan_restore_of_returned_nic(record);
         }
         Ok(Vec::new())
     }
 
-    fn returned_nic_steps(&self, record: &AttachmentRecord) -> Result<Vec<Step>> {
+    fn plan_restore_of_returned_nic(&self, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mark = record.owner_mark();
         let has_mark = |link: &&Link| link.alias.as_ref() == Some(&mark);
         let Some(returned_link) = self.host_links.iter().find(has_mark) else {
@@ -251,13 +255,17 @@ impl<'a> DetachSimulation<'a> {
         nic.ifname = returned_link.name.parse()?;
         let steps = [PhysicalNicStep::ReturnToHost(nic.clone()), PhysicalNicStep::Unmark(nic)];
         // These steps run on the host, so override the target's `nsenter` prefix with an empty one.
-        let on_host =
-            |step| veth_step::step_in_peer_netns(NsenterPrefix::NONE, Step::Phys(Box::new(step)));
+        let on_host = |step| {
+            veth_step::wrap_step_for_peer_netns(NsenterPrefix::NONE, Step::Phys(Box::new(step)))
+        };
         Ok(steps.map(on_host).into())
     }
 
-    fn peer_restore_steps(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
-        let Some(peer_record) = record.peer_view() else {
+    fn plan_veth_peer_sysctl_restore(
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Result<Vec<Step>> {
+        let Some(peer_record) = record.attachment_seen_from_veth_peer() else {
             return Ok(Vec::new());
         };
         if peer_record.saved.sysctls.is_empty() {
@@ -271,20 +279,23 @@ impl<'a> DetachSimulation<'a> {
         let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
             displaced_config::list_saved_sysctl_keys(&peer_record)
         })?;
-        let steps = teardown::restore_routes_and_sysctls_steps(
+        let steps = teardown::plan_restoring_routes_and_sysctls(
             &peer_record,
             &displaced_config::load_shared_sysctl_keys(ctx, &peer_record)?,
             &netns_state,
         );
 
-        let nsenter = resolved_target.nsenter_prefix();
-        Ok(steps.into_iter().map(|step| veth_step::step_in_peer_netns(&nsenter, step)).collect())
+        let nsenter = resolved_target.build_nsenter_command_prefix();
+        Ok(steps
+            .into_iter()
+            .map(|step| veth_step::wrap_step_for_peer_netns(&nsenter, step))
+            .collect())
     }
 
     /// Returns the steps that follow the deletion of an attachment's link, and updates the
     /// simulated state for the next attachment.
     fn simulate_cleanup(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
-        let mut steps = Self::peer_restore_steps(ctx, record)?;
+        let mut steps = Self::plan_veth_peer_sysctl_restore(ctx, record)?;
         steps.extend(self.simulate_config_restore(ctx.boot_id()?, record));
         self.detached_count += 1;
 
@@ -319,12 +330,12 @@ impl<'a> DetachSimulation<'a> {
                 &self.host_links,
                 &addresses,
             )?;
-            self.drop_deleted_links(&steps);
+            self.drop_deleted_links_from_simulation(&steps);
             return Ok(steps);
         }
 
         // A bridge is cleaned up once the attachments detached so far are its only users.
-        if ctx.registry()?.are_only_link_users(&detached_ids, &record.link)? {
+        if ctx.registry()?.is_link_used_only_by_given_attachments(&detached_ids, &record.link)? {
             return self.bridge_cleanup_steps(ctx, record);
         }
         Ok(Vec::new())
@@ -339,7 +350,7 @@ impl<'a> DetachSimulation<'a> {
         }
     }
 
-    fn drop_deleted_links(&mut self, steps: &[Step]) {
+    fn drop_deleted_links_from_simulation(&mut self, steps: &[Step]) {
         for step in steps {
             let (Step::DelLink { name, .. }
             | Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, .. })) = step
@@ -365,7 +376,7 @@ impl<'a> DetachSimulation<'a> {
         let shared_sysctl_keys =
             displaced_config::find_shared_sysctl_keys(&self.stored_records, record);
         let steps =
-            teardown::restore_routes_and_sysctls_steps(record, &shared_sysctl_keys, netns_state);
+            teardown::plan_restoring_routes_and_sysctls(record, &shared_sysctl_keys, netns_state);
         steps::simulate_steps_on_snapshot(netns_state, &steps);
         steps
     }
@@ -379,11 +390,11 @@ impl<'a> DetachSimulation<'a> {
             if !self.ovs_state.is_unused_auto_bridge(record, self.detached()) {
                 return Ok(Vec::new());
             }
-            return Ok(Vec::from_iter(ovs::delete_unused_bridge_step(record)));
+            return Ok(Vec::from_iter(ovs::plan_deleting_unused_ovs_bridge(record)));
         }
 
         let bridge = self.host_links.iter().find(|link| link_has_name(link, &record.link));
-        let mut steps = teardown::unused_bridge_cleanup_steps(
+        let mut steps = teardown::plan_unused_bridge_cleanup(
             record,
             self.removable_firewall_rules(record, bridge)?,
         );

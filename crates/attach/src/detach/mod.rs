@@ -20,7 +20,7 @@ pub mod select;
 pub use batch::detach_from_targets;
 pub use netpipe_context::undo::first_error_with_rest_as_hints;
 
-use crate::disconnected::list_dismissed_markers;
+use crate::disconnected::list_eviction_markers_ended_by_detach;
 use crate::link::displaced_config::load_shared_sysctl_keys;
 use netpipe_base::{Error, ErrorKind, Result, command, file};
 use netpipe_context::Context;
@@ -73,7 +73,7 @@ pub fn detach_interfaces(
     })?;
 
     if !outcome.removed.is_empty() {
-        delete_freed_compose_objects(ctx);
+        delete_leftovers_of_stopped_services(ctx);
     }
     Ok(outcome)
 }
@@ -84,7 +84,7 @@ fn format_error_prefix(target: &Target) -> String {
 
 /// Deletes the objects of stopped Compose services that only detached targets were still using. No
 /// target may be locked.
-fn delete_freed_compose_objects(ctx: &Context) {
+fn delete_leftovers_of_stopped_services(ctx: &Context) {
     if let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx) {
         ctx.warn(format!("{error}; `netpipe gc` tries again"));
     }
@@ -112,19 +112,19 @@ fn detach_selected_links(
         outcome.others = list_target_ifnames(ctx, target)?;
     }
 
-    delete_dismissed_markers(ctx, target, selector, &outcome.removed)?;
+    delete_eviction_markers_on_detach(ctx, target, selector, &outcome.removed)?;
     Ok(outcome)
 }
 
 /// If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
 /// that. Deletes the markers of the interfaces that the user now wants detached.
-fn delete_dismissed_markers(
+fn delete_eviction_markers_on_detach(
     ctx: &Context,
     target: &Target,
     selector: &InterfaceSelector,
     removed: &[AttachmentRecord],
 ) -> Result<()> {
-    for marker in list_dismissed_markers(ctx, target, selector.ifname(), removed) {
+    for marker in list_eviction_markers_ended_by_detach(ctx, target, selector.ifname(), removed) {
         file::remove_if_exists(&marker)?;
     }
     Ok(())
@@ -148,7 +148,7 @@ pub(crate) fn reject_mistyped_names(
     selector: &InterfaceSelector,
 ) -> Result<()> {
     // The names of an evicted interface are right, although nothing is attached under them.
-    if !list_dismissed_markers(ctx, target, selector.ifname(), &[]).is_empty() {
+    if !list_eviction_markers_ended_by_detach(ctx, target, selector.ifname(), &[]).is_empty() {
         return Ok(());
     }
 
@@ -263,14 +263,14 @@ fn lock_target_and_detach_links(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
-    let mut locked = resolve_and_lock(ctx, target, selector)?;
+    let mut locked = look_up_and_lock_detach_target(ctx, target, selector)?;
     if let Ok(resolved_target) = &locked.lookup
         && !resolved_target.still_has_same_netns()
     {
         // The target restarted or was removed while this process waited for the lock, so release the
         // locks and resolve it again.
         locked.locks.clear();
-        locked = resolve_and_lock(ctx, target, selector)?;
+        locked = look_up_and_lock_detach_target(ctx, target, selector)?;
     }
 
     let LockedLookup { lookup, recorded_name, locks: _locks } = locked;
@@ -290,7 +290,7 @@ struct LockedLookup {
 
 /// Looks the target up without waiting for it, and locks it under its recorded name, even if the
 /// lookup has failed.
-fn resolve_and_lock(
+fn look_up_and_lock_detach_target(
     ctx: &Context,
     target: &Target,
     selector: &InterfaceSelector,
@@ -393,7 +393,7 @@ pub fn recorded_target_name(
     lookup: &Result<ResolvedTarget>,
 ) -> Result<Target> {
     match lookup {
-        Ok(resolved_target) => ctx.recorded_name_of_resolved(resolved_target),
+        Ok(resolved_target) => ctx.find_name_target_is_recorded_under(resolved_target),
         Err(_) => ctx.recorded_target_name(target),
     }
 }
@@ -426,10 +426,10 @@ pub fn plan_teardown(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps =
-        lease::release_and_delete_address_steps(record, &record.leasing.requested_kinds);
-    steps.extend(teardown::detach_link_steps(record)?);
+        lease::plan_lease_release_and_ip_removal(record, &record.leasing.requested_kinds);
+    steps.extend(teardown::plan_removing_attachment_link(record)?);
     let shared_sysctl_keys = load_shared_sysctl_keys(ctx, record)?;
-    steps.extend(teardown::restore_routes_and_sysctls_steps(
+    steps.extend(teardown::plan_restoring_routes_and_sysctls(
         record,
         &shared_sysctl_keys,
         netns_state,

@@ -8,7 +8,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::aliases::matches_name_or_alias;
 use netpipe_context::targets::listed_names::{
-    filter_by_ifname_else_other_fields, identifies_one_interface,
+    filter_by_ifname_else_other_fields, matches_ip_mac_or_veth_name,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, join_with_commas};
@@ -70,9 +70,9 @@ pub fn select_by_address_or_host_ifname(
     name: &AttachmentSearchTerm,
     narrowing: Option<&AttachmentSearchTerm>,
 ) -> Result<Option<AttachmentId>> {
-    let mut matches = ctx.find_local_attachments(name)?;
+    let mut matches = ctx.search_local_attachments_by_term(name)?;
     if matches.is_empty() && name.to_ip().is_some() {
-        matches = ctx.find_remote_attachments(name)?;
+        matches = ctx.search_other_hosts_attachments(name)?;
     }
     let Some(first) = matches.first() else {
         return Ok(None);
@@ -92,7 +92,7 @@ pub fn select_by_address_or_host_ifname(
         filter_by_ifname_else_other_fields(&mut matches, narrowing);
     }
     if let [only] = &matches[..]
-        && identifies_one_interface(only, name)
+        && matches_ip_mac_or_veth_name(only, name)
     {
         return Ok(Some(only.owner.clone()));
     }

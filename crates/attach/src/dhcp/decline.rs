@@ -18,7 +18,7 @@ use netpipe_spec::Mac;
 use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse, RETRY_DELAY};
 
 /// A leased address that must be declined, and the error to report if no other address arrives.
-pub struct DeclineReason {
+pub struct LeasedAddressConflict {
     ip: IpAddr,
     error: Error,
 }
@@ -29,7 +29,7 @@ pub fn probe_leased_ipv4_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
-) -> Result<Option<DeclineReason>> {
+) -> Result<Option<LeasedAddressConflict>> {
     if record.leasing.no_probe {
         return Ok(None);
     }
@@ -42,14 +42,19 @@ pub fn probe_leased_ipv4_for_conflict(
         return Ok(None);
     };
 
-    let error = describe_conflict(ctx, record, ip)?;
+    let error = build_leased_ip_conflict_error(ctx, record, ip)?;
     let error = address_in_use_error(ip, Some(mac), error);
-    Ok(Some(DeclineReason { ip, error }))
+    Ok(Some(LeasedAddressConflict { ip, error }))
 }
 
-fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Result<Error> {
+fn build_leased_ip_conflict_error(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> Result<Error> {
     if let Some(own_network) = &record.network
-        && let Some((network, existing)) = ctx.registry()?.find_owner_on_segment(own_network, ip)?
+        && let Some((network, existing)) =
+            ctx.registry()?.find_ip_owner_on_segment(own_network, ip)?
         && existing.owner.as_ref() != Some(&record.owner)
     {
         return Ok(Error::from(AddressConflict { network, ip, existing, host: ctx.host.clone() }));
@@ -63,7 +68,7 @@ fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Re
 pub fn reason_from_registry_conflict(
     ctx: &Context,
     conflict: AddressConflict,
-) -> Result<DeclineReason> {
+) -> Result<LeasedAddressConflict> {
     let ip = conflict.ip;
     let owner_record = match &conflict.existing.owner {
         Some(owner) => ctx.registry()?.attachment(owner)?,
@@ -71,7 +76,7 @@ pub fn reason_from_registry_conflict(
     };
     let mac = owner_record.map(|owner_record| owner_record.mac);
     let error = address_in_use_error(ip, mac, conflict.into());
-    Ok(DeclineReason { ip, error })
+    Ok(LeasedAddressConflict { ip, error })
 }
 
 fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
@@ -94,10 +99,10 @@ fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
 pub fn decline_and_request_another(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
-    reason: DeclineReason,
+    reason: LeasedAddressConflict,
     attempt: u32,
 ) -> Result<()> {
-    let DeclineReason { ip, error } = reason;
+    let LeasedAddressConflict { ip, error } = reason;
     // netpipe declines only DHCPv4 addresses.
     let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor)
         .filter(|dhcp_lease| IpAddr::V4(dhcp_lease.address) == ip)

@@ -13,7 +13,11 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Lets the DHCP requests among `steps` fall back on the leases in `record`.
-pub fn allow_fallback_in_steps(ctx: &Context, record: &AttachmentRecord, steps: &mut [Step]) {
+pub fn let_dhcp_steps_reuse_recorded_leases(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    steps: &mut [Step],
+) {
     for step in steps {
         if let Step::Dhcp(DhcpStep::Ask(request)) = step {
             request.previous_lease = record.leasing.leases_of_kind(request.kind).next().cloned();
@@ -34,7 +38,7 @@ fn may_start_without_address(ctx: &Context, record: &AttachmentRecord) -> bool {
 /// request that got no address.
 pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> Vec<AddressLease> {
     let mut reused = Vec::new();
-    for outcome in executor.take_unanswered_requests() {
+    for outcome in executor.take_unanswered_request_outcomes() {
         match outcome {
             UnansweredDhcpOutcome::Kept(lease) => reused.push(*lease),
             UnansweredDhcpOutcome::NoAddress(error) => ctx.warn(format!(

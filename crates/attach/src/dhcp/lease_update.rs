@@ -25,7 +25,7 @@ fn responses_to_validated_leases(
     let validator = LeaseValidator {
         record,
         netns_state,
-        accepts_default_routes: plan::accepts_offered_default_routes(record, netns_state),
+        accepts_default_routes: plan::accepts_offered_default_per_family(record, netns_state),
     };
 
     let mut valid_leases: Vec<AddressLease> = Vec::new();
@@ -70,7 +70,7 @@ impl LeaseUpdate {
         let (old_leases, other_leases): (Vec<AddressLease>, Vec<AddressLease>) =
             leases.partition(|lease| kinds.contains(&lease.kind));
         let is_lifetime_only =
-            only_extends_lifetimes(record, &old_leases, &new_leases, netns_state);
+            should_only_extend_lease_lifetimes(record, &old_leases, &new_leases, netns_state);
 
         // Plan the steps only from the old leases whose address is on the link: a recreated link
         // has none of them yet.
@@ -79,7 +79,7 @@ impl LeaseUpdate {
         let old_and_new =
             plan::LeaseTransition { record, old: &old_on_link, new: &new_leases, netns_state };
         let target_steps = if is_lifetime_only {
-            old_and_new.extend_lifetime_steps(unix_now_secs())
+            old_and_new.plan_extending_address_lifetimes(unix_now_secs())
         } else {
             old_and_new.plan_steps(unix_now_secs())?
         };
@@ -91,10 +91,10 @@ impl LeaseUpdate {
 
         // The host's side, such as port security, depends on the link's addresses, so it is updated
         // first.
-        let mut steps = update::host_side_update_steps(Some(record), &after)?;
+        let mut steps = update::plan_host_side_attachment_update(Some(record), &after)?;
         steps.extend(target_steps);
         Ok(Self {
-            new_ips: list_unreserved_ips(record, &after),
+            new_ips: list_leased_ips_needing_reservation(record, &after),
             freed_addresses: list_dropped_addresses(&old_leases, &after),
             after,
             steps,
@@ -111,13 +111,13 @@ impl LeaseUpdate {
     ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
         executor.run_steps(&self.steps)?;
         executor.run_steps(host_route_steps)?;
-        if let Some(step) = self.announce_step() {
+        if let Some(step) = self.plan_leased_address_announcement() {
             executor.run_steps(&[step])?;
         }
         Ok((self.after, self.freed_addresses))
     }
 
-    fn announce_step(&self) -> Option<Step> {
+    fn plan_leased_address_announcement(&self) -> Option<Step> {
         let leased_ips: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
         let should_announce = self.after.should_announce_addresses()
             && !leased_ips.is_empty()
@@ -133,7 +133,7 @@ impl LeaseUpdate {
 
 /// A container with `NET_ADMIN`, such as a VPN client, may have changed its routes, and a renewal
 /// that says nothing new should not undo that.
-fn only_extends_lifetimes(
+fn should_only_extend_lease_lifetimes(
     record: &AttachmentRecord,
     old: &[AddressLease],
     new: &[AddressLease],
@@ -146,17 +146,25 @@ fn only_extends_lifetimes(
 }
 
 fn list_dropped_addresses(old: &[AddressLease], after: &AttachmentRecord) -> Vec<IpNetwork> {
-    let is_kept = |ip| after.all_addresses().any(|address| address.ip() == ip);
+    let is_kept = |ip| after.addresses_of_both_link_ends().any(|address| address.ip() == ip);
     old.iter().map(|lease| lease.address).filter(|address| !is_kept(address.ip())).collect()
 }
 
 /// Returns the addresses of `after` that are not yet reserved for `before`. The addresses of a
 /// replaced attachment stay reserved until the replacement is complete.
-fn list_unreserved_ips(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpAddr> {
-    let replaced = before.replaces.iter().flat_map(|previous| previous.all_addresses());
+fn list_leased_ips_needing_reservation(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Vec<IpAddr> {
+    let replaced =
+        before.replaces.iter().flat_map(|previous| previous.addresses_of_both_link_ends());
     let reserved_ips: Vec<IpAddr> =
-        before.all_addresses().chain(replaced).map(IpNetwork::ip).collect();
-    after.all_addresses().map(IpNetwork::ip).filter(|ip| !reserved_ips.contains(ip)).collect()
+        before.addresses_of_both_link_ends().chain(replaced).map(IpNetwork::ip).collect();
+    after
+        .addresses_of_both_link_ends()
+        .map(IpNetwork::ip)
+        .filter(|ip| !reserved_ips.contains(ip))
+        .collect()
 }
 
 /// Returns whether the new leases name a different router than the old ones, while the link's
@@ -217,7 +225,8 @@ pub(super) fn plan_update_from_responses(
         &leased_addresses,
     )?;
     // Save the routes and sysctls that the new leases override, so that a detach restores them.
-    let displaced = displaced_config::collect_from_steps(record, &lease_update.steps);
+    let displaced =
+        displaced_config::collect_settings_overwritten_by_steps(record, &lease_update.steps);
     lease_update.after.saved =
         displaced_config::merge_saved_netns_settings(&record.saved, displaced);
     Ok((lease_update, host_route_steps))

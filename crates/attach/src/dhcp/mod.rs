@@ -42,7 +42,7 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
     with_error_context(&error_prefix, || {
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-        let request_steps = plan::dynamic_address_request_steps(
+        let request_steps = plan::plan_dhcp_or_slaac_requests(
             &record,
             &record.leasing.requested_kinds,
             &open_target.netns_state,
@@ -140,7 +140,7 @@ pub fn obtain_and_apply_leases(
 
     let result = executor.run_steps(request_steps).and_then(|()| {
         if let Some(response) = response {
-            executor.add_acquired_lease(response);
+            executor.remember_externally_acquired_lease(response);
         }
         reserve_and_configure_leases(
             ctx,
@@ -234,9 +234,9 @@ fn restore_record(
     }
 
     registry.update_attachment(stored, original)?;
-    let mut freed: Vec<_> = stored.all_addresses().copied().collect();
+    let mut freed: Vec<_> = stored.addresses_of_both_link_ends().copied().collect();
     freed.retain(|ip| new_ips.contains(&ip.ip()));
-    registry.free_addresses(stored, &freed)
+    registry.free_ips_no_longer_in_attachment(stored, &freed)
 }
 
 /// Frees the addresses of leases that an attachment no longer has. A failure is only a warning,
@@ -251,7 +251,7 @@ pub(crate) fn free_previous_addresses_or_warn(
     }
 
     let result = fault_injection::inject_if_due("the change of the lease")
-        .and_then(|()| ctx.registry()?.free_addresses(record, addresses));
+        .and_then(|()| ctx.registry()?.free_ips_no_longer_in_attachment(record, addresses));
     if let Err(error) = result {
         ctx.warn(format!(
             "the previous lease's address stays reserved until `netpipe gc` frees it: {error}"
@@ -279,7 +279,7 @@ fn remove_leases_from_link_and_record(
     let mut steps = Vec::new();
     if notice == ServerNotice::SendRelease {
         // Send the releases first, while the routes to the servers still exist.
-        let release_steps = plan::release_and_delete_address_steps(record, kinds);
+        let release_steps = plan::plan_lease_release_and_ip_removal(record, kinds);
         let is_release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
         steps.extend(release_steps.into_iter().filter(is_release));
     }
@@ -288,7 +288,8 @@ fn remove_leases_from_link_and_record(
     // Continue despite failures: the end of a lease cannot be undone.
     let failed = open_target.executor(ctx).run_steps_best_effort(&steps);
     for (step, error) in failed {
-        let command = step.to_shell_command(&open_target.resolved_target.nsenter_prefix());
+        let command =
+            step.to_shell_command(&open_target.resolved_target.build_nsenter_command_prefix());
         ctx.warn(format!("not done: `{command}`: {error}"));
     }
 

@@ -88,7 +88,7 @@ impl LeaseRenewer {
         record: AttachmentRecord,
     ) -> Result<Self> {
         let error_message = || format!("cannot watch `{}`", record.owner.target);
-        let exit_watch = resolved_target.watch_for_exit().or_fail_with(error_message)?;
+        let exit_watch = resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?;
         let ifname = &record.owner.ifname;
         let link_monitor = resolved_target
             .netns
@@ -183,12 +183,12 @@ impl LeaseRenewer {
             DhcpClientEvent::Leased6(lease) => {
                 self.apply_lease(ctx, &DynamicAddressResponse::V6(lease), log)
             }
-            DhcpClientEvent::Lost4 => self.handle_lost_lease(ctx, LeaseKind::Dhcp, log),
-            DhcpClientEvent::Lost6 => self.handle_lost_lease(ctx, LeaseKind::Dhcp6, log),
+            DhcpClientEvent::Lost4 => self.drop_lost_lease_with_retries(ctx, LeaseKind::Dhcp, log),
+            DhcpClientEvent::Lost6 => self.drop_lost_lease_with_retries(ctx, LeaseKind::Dhcp6, log),
         }
     }
 
-    fn handle_lost_lease(
+    fn drop_lost_lease_with_retries(
         &mut self,
         ctx: &Context,
         kind: LeaseKind,
@@ -208,10 +208,11 @@ impl LeaseRenewer {
         // The process through which the namespace was reached may have exited. If so, carry on only
         // if the namespace can be found another way.
         if !self.resolved_target.still_has_same_netns() {
-            let Some(resolved_target) = self.find_target_again(ctx)? else {
+            let Some(resolved_target) = self.find_target_again_by_netns_cookie(ctx)? else {
                 return Ok(NextStep::Exit(RenewerExitReason::Gone));
             };
-            self.exit_watch = resolved_target.watch_for_exit().or_fail_with(error_message)?;
+            self.exit_watch =
+                resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?;
             self.resolved_target = resolved_target;
         }
 
@@ -231,7 +232,7 @@ impl LeaseRenewer {
 
     /// Looks the target up again by its namespace's cookie, if it was found that way before. Such a
     /// container was reached through one of its processes, and may outlive that process.
-    fn find_target_again(&self, ctx: &Context) -> Result<Option<ResolvedTarget>> {
+    fn find_target_again_by_netns_cookie(&self, ctx: &Context) -> Result<Option<ResolvedTarget>> {
         // A lookup by cookie sets `sandbox` in the resolved target, although the record has none.
         let was_found_by_cookie = self.resolved_target.sandbox.is_some();
         if !was_found_by_cookie {
@@ -268,7 +269,7 @@ impl LeaseRenewer {
             // server offers it again.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 log(&error.to_string());
-                self.dhcp_client.set_v4_binding(None)?;
+                self.dhcp_client.set_v4_lease_to_renew(None)?;
                 return Ok(NextStep::KeepRenewing);
             }
             result => result?,
@@ -283,7 +284,7 @@ impl LeaseRenewer {
         // If the offered address was declined, the record now has another address, and the DHCP
         // client must renew that one instead.
         if binding.is_some_and(|binding| binding.address != offered_address) {
-            self.dhcp_client.set_v4_binding(binding)?;
+            self.dhcp_client.set_v4_lease_to_renew(binding)?;
         }
         Ok(NextStep::KeepRenewing)
     }
@@ -344,7 +345,7 @@ impl LeaseRenewer {
             && Some(binding.address) != lost_address
         {
             // Another process renewed the lease meanwhile and got a different address.
-            return self.dhcp_client.set_v4_binding(Some(binding));
+            return self.dhcp_client.set_v4_lease_to_renew(Some(binding));
         }
 
         if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {

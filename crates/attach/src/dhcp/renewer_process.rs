@@ -30,7 +30,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// else the agent.
 pub fn find_renewer_or_agent_pid(ctx: &Context, record: &AttachmentRecord) -> Option<u32> {
     match find_renewer_pid(ctx, &record.owner) {
-        None if record.leasing.needs_renewal() => agent::running_pid(&ctx.state_dir),
+        None if record.leasing.needs_periodic_dhcp_renewal() => agent::running_pid(&ctx.state_dir),
         renewer_pid => renewer_pid,
     }
 }
@@ -41,7 +41,7 @@ pub fn warn_if_leases_will_expire<'r>(
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) {
     let will_expire = |record: &AttachmentRecord| {
-        record.leasing.can_expire()
+        record.leasing.has_finite_dhcp_lease()
             && !record.leasing.keep_renewed
             && find_renewer_or_agent_pid(ctx, record).is_none()
     };
@@ -89,7 +89,7 @@ pub fn run_in_foreground(
     let context = format!("cannot keep renewing the leases of `{}`", owner.target);
     with_error_context(&context, || {
         let _pid_lock = acquire_renewer_pid_lock(ctx, owner)?;
-        process::mark_process_long_running();
+        process::prefer_threads_over_child_processes();
         let record = load_leased_record(ctx, owner)?;
         LeaseRenewer::start(
             ctx,
@@ -130,7 +130,11 @@ pub fn is_renewer_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
 
 /// Starts a renewer if the attachment has `keep_renewed`, and neither a renewer nor the agent is
 /// running. If `is_new_link` is set, first waits for the old link's renewer to exit.
-pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool) -> Result<()> {
+pub fn restart_renewer_if_missing(
+    ctx: &Context,
+    owner: &AttachmentId,
+    is_new_link: bool,
+) -> Result<()> {
     let record = ctx.registry()?.attachment(owner)?;
     let keep_renewed = record.is_some_and(|record| record.leasing.keep_renewed);
     if !keep_renewed || agent::running_pid(&ctx.state_dir).is_some() {
@@ -158,7 +162,7 @@ pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool)
 /// Restarts the renewer after a failed replacement was rolled back. Never fails, because the
 /// replacement's error is the one to report. A failed restart causes a warning, and a failure to
 /// list the records is ignored.
-pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
+pub fn restart_renewer_after_failed_replace(ctx: &Context, request: &AttachRequest) {
     let records = ctx
         .recorded_target_name(&request.target)
         .and_then(|target| ctx.registry()?.attachments_of_target(&target));
@@ -170,7 +174,7 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
 
     let is_new_link = true;
     for record in records {
-        if let Err(error) = restart_if_needed(ctx, &record.owner, is_new_link) {
+        if let Err(error) = restart_renewer_if_missing(ctx, &record.owner, is_new_link) {
             let ifname = &record.owner.ifname;
             ctx.warn(format!("no process renews the leases of `{ifname}`: {error}"));
         }
@@ -184,7 +188,7 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let error_message = || "cannot start a process in the background".to_owned();
     let mut child = process::spawn_self_detached(&args, kv_password_env_var(ctx))
         .or_fail_with(error_message)?;
-    if ctx.origin.blocks_engine_api() {
+    if ctx.origin.is_engine_api_blocked_by_hook() {
         // Do not wait: the renewer queries the engine, which responds only once the container is
         // running.
         return Ok(child.id());
@@ -251,7 +255,8 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
 /// Waits up to `EXIT_TIMEOUT` for the renewer of a deleted link to exit, as it does after a
 /// replacement or a restart. Returns whether no renewer is running now.
 pub fn wait_for_exit(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
-    let deadline = (ctx.interrupt).retry_timer(EXIT_TIMEOUT, Duration::from_millis(20));
+    let deadline =
+        (ctx.interrupt).new_interruptible_retry_timer(EXIT_TIMEOUT, Duration::from_millis(20));
     while find_renewer_pid(ctx, owner).is_some() {
         if !deadline.sleep_before_retry()? {
             return Ok(false);

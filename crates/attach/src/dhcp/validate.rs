@@ -60,7 +60,7 @@ pub fn response_to_valid_leases(
     };
 
     for lease in &leases {
-        validator.netns_state.check_address_free(
+        validator.netns_state.reject_address_or_subnet_in_use(
             lease.address,
             &validator.record.owner.ifname,
             validator.record.same_subnet,
@@ -76,7 +76,7 @@ impl LeaseValidator<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<AddressLease> {
         let server_description = format!("DHCP server {}", lease.server);
-        let address = validate_host_address(lease)
+        let address = validate_leased_ipv4_and_netmask(lease)
             .map_err(|reason| unusable_lease_error(&server_description, &reason))?;
         let mut warn = |text: String| warnings.push(format!("{server_description}: {text}"));
 
@@ -176,7 +176,7 @@ impl LeaseValidator<'_> {
 
     fn usable_mtu(&self, offered_mtu: Option<u16>, warn: &mut dyn FnMut(String)) -> Option<u32> {
         let mtu = offered_mtu?;
-        let has_ipv6 = self.record.all_addresses().any(IpNetwork::is_ipv6)
+        let has_ipv6 = self.record.addresses_of_both_link_ends().any(IpNetwork::is_ipv6)
             || self.record.leasing.requests_ipv6();
         let reason = match u32::from(mtu) {
             _ if mtu < MIN_MTU => "too small for IPv4",
@@ -272,7 +272,7 @@ fn unusable_lease_error(source: &str, reason: &str) -> Error {
 
 /// Returns the leased address with its prefix length, or the reason why it is not a valid host
 /// address.
-fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
+fn validate_leased_ipv4_and_netmask(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
     let mask = u32::from(lease.mask);
     if mask == 0 {
         return Err(format!("{} without a subnet mask", lease.address));

@@ -4,7 +4,7 @@ use super::HostSideState;
 use crate::link::nic;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::ownership::{self, AwaitedLink};
+use netpipe_host::ownership::{self, UnavailableForeignLink};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::IfName;
@@ -14,10 +14,10 @@ pub fn find(
     ctx: &Context,
     record: &AttachmentRecord,
     host_side: &HostSideState,
-) -> Result<Option<AwaitedLink>> {
+) -> Result<Option<UnavailableForeignLink>> {
     let find_wait = |name: &IfName, link: Option<&Link>| match link {
-        Some(link) => ownership::find_wait_for_existing(ctx, link),
-        None => ownership::find_wait_for_missing(ctx, name),
+        Some(link) => ownership::find_awaited_link_if_foreign_and_down(ctx, link),
+        None => ownership::find_awaited_link_if_saved_as_foreign(ctx, name),
     };
 
     match host_side {
@@ -28,10 +28,12 @@ pub fn find(
                 return Ok(None);
             }
             match nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record) {
-                Ok(AttachPoint::OnNic(nic)) => ownership::find_wait_for_vlans(ctx, &nic),
+                Ok(AttachPoint::OnNic(nic)) => {
+                    ownership::find_missing_or_down_foreign_vlan_link(ctx, &nic)
+                }
                 // The NIC is gone too, or another link has taken a name. The repair says so.
                 _ if side.parent.is_some() => Ok(None),
-                _ => ownership::find_wait_for_missing(ctx, record.parent_link()),
+                _ => ownership::find_awaited_link_if_saved_as_foreign(ctx, record.parent_link()),
             }
         }
         _ => Ok(None),

@@ -20,7 +20,7 @@ pub fn allows_chained_plugins(record: &AttachmentRecord) -> bool {
     network.is_some_and(EngineNetworkMembership::allows_cni_chaining)
 }
 
-pub fn may_be_plugin_change(
+pub fn may_be_drift_from_chained_plugin(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
     drift: &Drift,
@@ -73,7 +73,7 @@ fn convert_moved_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) {
-    for default in default_routes::list_in_attachment_record(record) {
+    for default in default_routes::list_requested_default_next_hops(record) {
         let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record)) else {
             continue;
         };

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::link::ovs_side::OvsDrift;
-use netpipe_host::ownership::AwaitedLink;
+use netpipe_host::ownership::UnavailableForeignLink;
 use netpipe_plan::step::nic_subinterface_step::SubinterfaceModeSettings;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -36,7 +36,7 @@ pub enum Drift {
     NoLink(IfName),
     NoBridge(IfName),
     /// A link that only its owner can bring back. It stands for all other drift.
-    Waits(AwaitedLink),
+    Waits(UnavailableForeignLink),
     /// The NIC or VLAN link that the interface is stacked on is missing.
     NoParent(IfName),
     /// The interface's parent is not the named host link.
@@ -109,9 +109,9 @@ pub enum Drift {
 impl Drift {
     /// Returns whether this drift can only be repaired by recreating the link. `needs_new_link`
     /// also recreates a port with VLANs that has lost its bridge.
-    fn rules_out_in_place_repair(&self) -> bool {
+    fn requires_recreating_link(&self) -> bool {
         match self {
-            Self::Peer(drift) => drift.rules_out_in_place_repair(),
+            Self::Peer(drift) => drift.requires_recreating_link(),
             Self::SubinterfaceMode(_, actual, expected) => !actual.can_change_in_place_to(expected),
             Self::NewNamespace
             | Self::NoHostLink(_)
@@ -225,5 +225,5 @@ pub fn needs_new_link(record: &AttachmentRecord, drifts: &[Drift]) -> bool {
     let needs_bridge_move =
         |drift: &Drift| matches!(drift, Drift::NoBridge(_) | Drift::NotInBridge(_));
     let would_leak_vlan = record.vlan.is_some() && drifts.iter().any(needs_bridge_move);
-    would_leak_vlan || drifts.iter().any(Drift::rules_out_in_place_repair)
+    would_leak_vlan || drifts.iter().any(Drift::requires_recreating_link)
 }

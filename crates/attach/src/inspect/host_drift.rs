@@ -126,14 +126,14 @@ fn find_bridge_port_and_rule_drift(
     if let Some(port_name) = &record.host_ifname
         && host_end.is_some()
     {
-        drifts.extend(find_flag_drift(record, bridge_side, port_name));
+        drifts.extend(find_bridge_and_port_flag_drift(record, bridge_side, port_name));
         let missing_rules = bridge_side.missing_rules.iter().cloned();
         drifts.extend(missing_rules.map(|rule| Drift::NoRule(Box::new(rule))));
     }
     drifts
 }
 
-fn find_flag_drift(
+fn find_bridge_and_port_flag_drift(
     record: &AttachmentRecord,
     bridge_side: &BridgeSideState,
     port_name: &IfName,

@@ -8,7 +8,7 @@ use netpipe_base::unix_now_secs;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::addressing::DefaultRouteNextHop;
 use netpipe_plan::default_routes::{is_not_displaced_by_other_attachment, metrics_for_attachment};
-use netpipe_plan::iproute_edits::is_route_as_edited;
+use netpipe_plan::iproute_edits::is_missing_route_explained_by_edit;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::RouteSpec;
@@ -86,13 +86,14 @@ fn describe_lease_drift(
     }
 
     let mut routes = lease.routes.iter();
-    let route = routes.find(|route| !is_route_satisfied(record, link, netns_state, route))?;
+    let route =
+        routes.find(|route| !has_expected_or_edited_route(record, link, netns_state, route))?;
     Some(format!("route `{}` is missing", route.destination))
 }
 
 /// Returns whether the link has the expected route, with any metric, or what `netpipe route` has
 /// made of it.
-pub fn is_route_satisfied(
+pub fn has_expected_or_edited_route(
     record: &AttachmentRecord,
     link: &Link,
     netns_state: &NetnsSnapshot,
@@ -101,7 +102,7 @@ pub fn is_route_satisfied(
     let mut link_routes = netns_state.routes.iter().filter(|route| route.link == link.index);
     link_routes
         .any(|route| route.destination == expected.destination && route.gateway == expected.via)
-        || is_route_as_edited(record, None, expected.destination, netns_state)
+        || is_missing_route_explained_by_edit(record, None, expected.destination, netns_state)
 }
 
 /// Returns whether the link has the default route, with any metric, or another attachment of the
@@ -124,7 +125,9 @@ pub fn is_default_route_satisfied(
             && route.gateway == expected.gateway
             && route.destination.is_ipv4() == expected.destination.is_ipv4()
     });
-    if is_present || is_route_as_edited(record, None, expected.destination, netns_state) {
+    if is_present
+        || is_missing_route_explained_by_edit(record, None, expected.destination, netns_state)
+    {
         return true;
     }
     let is_still_expected = is_not_displaced_by_other_attachment(record, others, default);

@@ -114,9 +114,9 @@ fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<
 
 /// Returns the drift of a veth pair's peer end. Empty for other kinds of attachment.
 fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-    // `peer_view` is the record as seen from the other end, so that the peer can be compared like
+    // `attachment_seen_from_veth_peer` is the record as seen from the other end, so that the peer can be compared like
     // any link.
-    let Some(peer_record) = record.peer_view() else {
+    let Some(peer_record) = record.attachment_seen_from_veth_peer() else {
         return Ok(Vec::new());
     };
 
@@ -134,7 +134,7 @@ fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<
         NetnsSnapshot::read(&resolved_target.netns, |_| list_sysctl_keys(&peer_record))?;
     let processes = resolved_target.container_processes();
     // The peer is compared without other attachments (`&[]`), and has no host side.
-    self_managed::find_drift_unless_self_managed(
+    self_managed::find_drift_allowing_self_managed_config(
         ctx,
         processes.as_ref(),
         &peer_record,
@@ -172,7 +172,7 @@ pub fn find_attachment_drift(
         None => drifts.push(Drift::NoLink(ifname.clone())),
         Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
-    drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
+    drifts.retain(|item| !cni_chain::may_be_drift_from_chained_plugin(record, netns_state, item));
     drifts
 }
 
@@ -191,7 +191,8 @@ fn find_drift_of_self_managed(
 
     // Do not report a veth end as missing if its other end is on the host or in a router: both ends
     // of the pair exist together, whatever the container has done to its end.
-    let has_end_outside_target = record.kind.has_host_end() || record.kind == LinkKind::Routed;
+    let has_end_outside_target =
+        record.kind.is_kind_with_veth_end_on_host() || record.kind == LinkKind::Routed;
     if link.is_none() && !has_end_outside_target {
         drifts.push(Drift::NoLink(record.owner.ifname.clone()));
     }

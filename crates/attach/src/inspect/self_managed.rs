@@ -34,7 +34,7 @@ pub fn is_self_managed(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<bool> {
-    if ctx.origin.forces_netns_repair()
+    if ctx.origin.may_repair_even_net_admin_container()
         || record.is_unfinished()
         || !record.is_in_netns(ctx.boot_id()?, netns_state.cookie)
     {
@@ -97,7 +97,7 @@ pub fn has_container_moved_default_route(
 /// treats it as an ordinary container. If there is drift and the container is self-managed, sets
 /// [`NetnsSnapshot::is_self_managed`], which makes a second comparison ignore the container's own
 /// changes.
-pub fn find_drift_unless_self_managed(
+pub fn find_drift_allowing_self_managed_config(
     ctx: &Context,
     processes: Option<&ContainerProcessSelector>,
     record: &AttachmentRecord,

@@ -7,7 +7,7 @@ use super::drift::Drift;
 use super::{cni_chain, leases};
 use netpipe_base::NsenterPrefix;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_plan::iproute_edits::is_route_as_edited;
+use netpipe_plan::iproute_edits::is_missing_route_explained_by_edit;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{default_routes, shaping};
 use netpipe_registry::record::AttachmentRecord;
@@ -21,8 +21,8 @@ fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drif
     if !link.up {
         drifts.push(Drift::Down(ifname.clone()));
     }
-    if link.mtu != record.target_side_mtu() {
-        drifts.push(Drift::Mtu(ifname.clone(), link.mtu, record.target_side_mtu()));
+    if link.mtu != record.interface_mtu_capped_by_dhcp() {
+        drifts.push(Drift::Mtu(ifname.clone(), link.mtu, record.interface_mtu_capped_by_dhcp()));
     }
 
     // Do not compare the MAC of a link that shares its NIC's MAC, or of an IPoIB child, whose
@@ -46,7 +46,7 @@ pub fn find_missing_connected_routes(
     let Some(link) = netns_state.link(&record.owner.ifname) else {
         return Vec::new();
     };
-    if !link.uses_main_route_table() || cni_chain::allows_chained_plugins(record) {
+    if !link.is_up_without_master() || cni_chain::allows_chained_plugins(record) {
         return Vec::new();
     }
 
@@ -62,7 +62,9 @@ pub fn find_missing_connected_routes(
     lost.retain(|route| {
         record.routes.iter().all(|requested| requested.destination != route.destination)
     });
-    lost.retain(|route| !is_route_as_edited(record, None, route.destination, netns_state));
+    lost.retain(|route| {
+        !is_missing_route_explained_by_edit(record, None, route.destination, netns_state)
+    });
     lost
 }
 
@@ -119,7 +121,7 @@ fn find_default_route_drift(
     link: &Link,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    if record.is_routed_by_docker() {
+    if record.are_default_routes_managed_by_docker() {
         return Vec::new();
     }
 
@@ -133,7 +135,12 @@ fn find_default_route_drift(
         }
         if let Some(overriding) =
             default_routes::find_overriding_engine_route(record, others, default_route, netns_state)
-            && !is_route_as_edited(record, None, overriding.destination, netns_state)
+            && !is_missing_route_explained_by_edit(
+                record,
+                None,
+                overriding.destination,
+                netns_state,
+            )
         {
             drifts.push(Drift::DefaultRouteOverridden(overriding.to_string()));
         }
@@ -155,7 +162,7 @@ fn find_requested_route_drift(
     }
 
     for expected in record.routes.iter().filter(|route| route.table.is_none()) {
-        if !leases::is_route_satisfied(record, link, netns_state, expected) {
+        if !leases::has_expected_or_edited_route(record, link, netns_state, expected) {
             let destination = expected.destination;
             drifts.push(Drift::NoRoute(destination, destination.to_string()));
         }

@@ -18,7 +18,10 @@ use netpipe_spec::Sysctl;
 
 /// Returns what the steps overwrite in the target, for a later detach to restore: deleted routes,
 /// and the old values of namespace-wide sysctls.
-pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedNetnsSettings {
+pub fn collect_settings_overwritten_by_steps(
+    record: &AttachmentRecord,
+    steps: &[Step],
+) -> SavedNetnsSettings {
     let mut saved = SavedNetnsSettings::default();
     for step in steps {
         match step {
@@ -94,7 +97,8 @@ pub fn load_shared_sysctl_keys(ctx: &Context, record: &AttachmentRecord) -> Resu
     let mut records = registry.attachment_list_of_target(&record.owner.target)?.records;
     // Include other targets' veth pairs whose peer end is in this target.
     let incoming_veths = registry.attachments_with_peer_in(&record.owner.target)?;
-    records.extend(incoming_veths.iter().filter_map(AttachmentRecord::peer_view));
+    records
+        .extend(incoming_veths.iter().filter_map(AttachmentRecord::attachment_seen_from_veth_peer));
     Ok(find_shared_sysctl_keys(&records, record))
 }
 
@@ -154,7 +158,7 @@ fn run_restore_steps(
 
     // Sysctls that another attachment of the target also needs are passed separately, so that they
     // keep their current value.
-    let steps = teardown::restore_routes_and_sysctls_steps(
+    let steps = teardown::plan_restoring_routes_and_sysctls(
         record,
         &load_shared_sysctl_keys(ctx, record)?,
         &netns_state,
@@ -166,10 +170,15 @@ fn run_restore_steps(
 
 /// Hands this attachment's saved routes and sysctls over to the target's other attachments that
 /// have since overridden the same settings.
-pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    transfer_to_records_of_same_target(ctx, record, &record.owner)?;
-    match record.peer_view() {
-        Some(peer_record) => transfer_to_records_of_same_target(ctx, &peer_record, &record.owner),
+pub fn hand_saved_settings_to_sibling_links(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    hand_saved_settings_to_target_records(ctx, record, &record.owner)?;
+    match record.attachment_seen_from_veth_peer() {
+        Some(peer_record) => {
+            hand_saved_settings_to_target_records(ctx, &peer_record, &record.owner)
+        }
         None => Ok(()),
     }
 }
@@ -178,7 +187,7 @@ pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -
 ///
 /// `stored_id` is the id under which that attachment is stored. It differs from `detached.owner` if
 /// `detached` is the view from a veth pair's peer end.
-fn transfer_to_records_of_same_target(
+fn hand_saved_settings_to_target_records(
     ctx: &Context,
     detached: &AttachmentRecord,
     stored_id: &AttachmentId,
@@ -199,7 +208,9 @@ fn transfer_to_records_of_same_target(
     // no routes.
     for sibling in registry.attachments_with_peer_in(target)? {
         let mut updated = sibling.clone();
-        if let (Some(peer_record), Some(peer)) = (sibling.peer_view(), &mut updated.peer) {
+        if let (Some(peer_record), Some(peer)) =
+            (sibling.attachment_seen_from_veth_peer(), &mut updated.peer)
+        {
             peer.saved = compute_inherited_routes_and_sysctls(&peer_record, detached).sysctls;
             updates.push((sibling, updated));
         }

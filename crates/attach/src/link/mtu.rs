@@ -6,9 +6,9 @@ use super::nic;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::mtu_limits;
-use netpipe_host::bridge::mtu_refit::{BridgeMtuFit, check_attachment_accepts_mtu};
+use netpipe_host::bridge::mtu_refit::{AttachmentMtuComparer, check_attachment_accepts_mtu};
 use netpipe_lookup::attach_point::AttachPoint;
-use netpipe_plan::mtu::{MtuLimits, fit_new_link, resize_record};
+use netpipe_plan::mtu::{MtuLimits, record_with_new_mtu, set_new_link_mtus_in_record};
 use netpipe_plan::shaping::shape_to_qdiscs;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
@@ -29,16 +29,16 @@ pub(crate) fn choose_for_recreated_link(
 
     let limits = mtu_limits::read_for_recreated_link(ctx, host, attach_point)?;
     let mut fitted = pending.clone();
-    fit_new_link(&limits, &mut fitted);
+    set_new_link_mtus_in_record(&limits, &mut fitted);
     let is_usable = check_attachment_accepts_mtu(pending, fitted.mtu).is_ok()
         && pending.shape.as_ref().is_none_or(|shape| shape_to_qdiscs(shape, fitted.mtu).is_ok());
-    *pending = if is_usable { fitted } else { resize_record(&limits, pending, pending.mtu) };
+    *pending = if is_usable { fitted } else { record_with_new_mtu(&limits, pending, pending.mtu) };
     Ok(())
 }
 
 /// Chooses the MTUs of a link without `--mtu` again, because its network's MTU has changed. If the
 /// bridge or card cannot be read, its limits apply when the link is recreated.
-pub(crate) fn follow_network_mtu(ctx: &Context, record: &mut AttachmentRecord) {
+pub(crate) fn set_record_mtus_from_network_mtu(ctx: &Context, record: &mut AttachmentRecord) {
     if !record.follows_network_mtu() {
         return;
     }
@@ -51,7 +51,7 @@ pub(crate) fn follow_network_mtu(ctx: &Context, record: &mut AttachmentRecord) {
 
     let mut fitted = record.clone();
     fitted.own_mtu = Some(false);
-    fit_new_link(&limits, &mut fitted);
+    set_new_link_mtus_in_record(&limits, &mut fitted);
     if check_attachment_accepts_mtu(record, fitted.mtu).is_ok() {
         *record = fitted;
     }
@@ -59,15 +59,15 @@ pub(crate) fn follow_network_mtu(ctx: &Context, record: &mut AttachmentRecord) {
 
 /// Stores the MTUs that a running link needs now, and returns the record if they differ. A bridge or
 /// NIC that cannot be read is left to the comparison of the link, which reports it.
-pub(crate) fn save_refitted_mtus(
+pub(crate) fn recompute_and_store_link_mtus(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let fitted = if record.nic.is_some() {
-        refit_to_parent_nic(ctx, host, record)
+        copy_record_with_mtus_fitting_nic(ctx, host, record)
     } else {
-        refit_to_bridge(ctx, host, record)
+        copy_record_with_mtus_fitting_bridge(ctx, host, record)
     };
     if let Some(fitted) = &fitted {
         ctx.registry()?.update_attachment(record, fitted)?;
@@ -76,53 +76,56 @@ pub(crate) fn save_refitted_mtus(
 }
 
 /// Returns the record with the MTUs that its link on a bridge needs, or `None` if they fit.
-pub(crate) fn refit_to_bridge(
+pub(crate) fn copy_record_with_mtus_fitting_bridge(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Option<AttachmentRecord> {
-    if !record.kind.has_host_end() || record.is_unfinished() {
+    if !record.kind.is_kind_with_veth_end_on_host() || record.is_unfinished() {
         return None;
     }
-    BridgeMtuFit::refit_one(ctx, host, record).ok()?
+    AttachmentMtuComparer::compute_record_if_mtu_must_change(ctx, host, record).ok()?
 }
 
 /// Follows a parent NIC that has shrunk, to which the kernel has already lowered the link.
-fn refit_to_parent_nic(
+fn copy_record_with_mtus_fitting_nic(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Option<AttachmentRecord> {
     let attach_point = nic::resolve_recorded_attach_point(ctx, host, record).ok()?;
     let limits = MtuLimits::from_attach_point(&attach_point);
-    let mtu = limits.running_link_mtu(record);
+    let mtu = limits.choose_mtu_for_running_link(record);
     let needs_change = mtu != record.mtu && check_attachment_accepts_mtu(record, mtu).is_ok();
-    needs_change.then(|| resize_record(&limits, record, mtu))
+    needs_change.then(|| record_with_new_mtu(&limits, record, mtu))
 }
 
 /// The bridges that have been read to compare their attachments' MTUs.
 #[derive(Default)]
-pub(crate) struct MtuFitCache {
-    quick: HashMap<IfName, Option<BridgeMtuFit>>,
-    confirmed: HashMap<IfName, Option<BridgeMtuFit>>,
+pub(crate) struct BridgeMtuLimitCache {
+    quick: HashMap<IfName, Option<AttachmentMtuComparer>>,
+    confirmed: HashMap<IfName, Option<AttachmentMtuComparer>>,
 }
 
-impl MtuFitCache {
-    /// Like [`refit_to_bridge`], for a caller that compares many attachments.
-    pub(crate) fn find_refitted(
+impl BridgeMtuLimitCache {
+    /// Like [`copy_record_with_mtus_fitting_bridge`], for a caller that compares many attachments.
+    pub(crate) fn find_record_with_mtus_fitting_bridge(
         &mut self,
         ctx: &Context,
         record: &AttachmentRecord,
     ) -> Option<AttachmentRecord> {
-        if !record.kind.has_host_end() || record.is_unfinished() {
+        if !record.kind.is_kind_with_veth_end_on_host() || record.is_unfinished() {
             return None;
         }
         let quick = self.quick.entry(record.link.clone());
-        let quick = quick.or_insert_with(|| BridgeMtuFit::read_quickly(ctx, record).ok()?);
+        let quick = quick.or_insert_with(|| {
+            AttachmentMtuComparer::read_approximate_bridge_mtu_limits(ctx, record).ok()?
+        });
         quick.as_ref()?.refit(record)?;
 
         let confirmed = self.confirmed.entry(record.link.clone());
-        let confirmed = confirmed.or_insert_with(|| BridgeMtuFit::read(ctx, record).ok()?);
+        let confirmed =
+            confirmed.or_insert_with(|| AttachmentMtuComparer::read(ctx, record).ok()?);
         confirmed.as_ref()?.refit(record)
     }
 }

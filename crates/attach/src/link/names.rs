@@ -24,7 +24,7 @@ pub fn derive_veth_pair_name(owner: &AttachmentId, peer: &AttachmentId) -> Resul
     IfName::with_hash_suffix("wire", 4, &format!("{owner} {peer}"))
 }
 
-pub fn derive_target_mac(owner: &AttachmentId) -> Mac {
+pub fn derive_container_side_mac(owner: &AttachmentId) -> Mac {
     Mac::from_seed(format!("target {owner}").as_bytes())
 }
 

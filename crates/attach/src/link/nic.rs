@@ -216,7 +216,7 @@ pub fn choose_requested_or_parent_mac(
     }
 
     // The VLAN link may not exist yet, so take the MAC of the highest link in the stack that does.
-    let parent_mac = nic.topmost_existing_link().mac;
+    let parent_mac = nic.existing_inner_vlan_link_or_nic().mac;
     parent_mac.map(Some).ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
@@ -237,7 +237,10 @@ pub fn validate_parent_and_load_shim(
         check_usable_as_parent(ctx, netlink, &parent)?;
         check_macvlan_ipvlan_coexistence(ctx, netlink, &parent, record)?;
     }
-    host_paths::guard_repair_steps(ctx, macvlan_ipvlan::plan_link_creation(record, nic)?)?;
+    host_paths::make_repair_steps_keep_host_online(
+        ctx,
+        macvlan_ipvlan::plan_link_creation(record, nic)?,
+    )?;
     if let Some(shim) = record.host_shim()? {
         nic.shim = Some(HostShimKernelState::read(netlink, shim)?);
     }
@@ -246,7 +249,7 @@ pub fn validate_parent_and_load_shim(
 
 pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
     let name = &nic.link.name;
-    let topmost = nic.topmost_existing_link();
+    let topmost = nic.existing_inner_vlan_link_or_nic();
     if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(
             "`{name}` is not an Ethernet interface, and a {} needs one",
@@ -485,7 +488,7 @@ pub fn refresh_record_parent_and_mac(
     };
     subinterface.parent = nic.parent_name()?;
     if subinterface.mode.shares_parent_mac() {
-        record.mac = nic.topmost_existing_link().mac.unwrap_or(record.mac);
+        record.mac = nic.existing_inner_vlan_link_or_nic().mac.unwrap_or(record.mac);
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ pub fn plan_shim_routes(
         return Ok(Vec::new());
     }
     let shim_state = HostShimKernelState::read(netlink, shim)?;
-    Ok(plan::add_host_route_steps(record, &shim_state, addresses))
+    Ok(plan::plan_host_routes_to_container(record, &shim_state, addresses))
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl NicSideState {
             return Vec::new();
         };
         let mut steps = plan::plan_host_shim_link_setup(shim_state);
-        steps.extend(plan::add_host_route_steps(
+        steps.extend(plan::plan_host_routes_to_container(
             record,
             shim_state,
             &record.static_and_leased_addresses(),
@@ -117,11 +117,14 @@ fn plan_shim_cleanup(
     };
     let users = ctx.registry()?.attachments_on_link(record.parent_link())?;
     if users.iter().any(needs_shim) {
-        return teardown::delete_host_route_steps(record, &record.static_and_leased_addresses());
+        return teardown::plan_deleting_host_routes_to_container(
+            record,
+            &record.static_and_leased_addresses(),
+        );
     }
 
     links.retain(|link| link.name != shim.name.as_str());
-    Ok(vec![teardown::delete_host_shim_step(&shim)])
+    Ok(vec![teardown::plan_deleting_host_shim(&shim)])
 }
 
 /// Returns the steps that remove an attachment's host objects: its routes, the shim if no other
@@ -145,7 +148,7 @@ pub fn plan_shim_and_vlan_cleanup(
     let mut steps = plan_shim_cleanup(ctx, record, detached, &mut remaining_links)?;
 
     let is_used_by_others = |name: &IfName| -> Result<bool> {
-        let users = registry.link_users_on_machine(name)?;
+        let users = registry.list_link_attachments_on_this_machine(name)?;
         Ok(users.iter().any(|user| !detached.contains(&user)))
     };
     let mark = auto_vlan_owner_mark(record.store);
@@ -154,7 +157,7 @@ pub fn plan_shim_and_vlan_cleanup(
     while let Some(link) = remaining_links.iter().find(|link| link.name == name.as_str()) {
         if !teardown::is_unused_auto_vlan(link, &mark, &remaining_links, addresses)
             || is_used_by_others(&name)?
-            || has_foreign_uppers_in_other_netns(link, record, detached)?
+            || has_foreign_upper_links_in_other_netns(link, record, detached)?
         {
             break;
         }
@@ -190,7 +193,7 @@ fn find_topmost_vlan_name(
 
 /// Returns whether `link` has upper links in other namespaces that do not belong to the `detached`
 /// attachments, but to another store or program.
-fn has_foreign_uppers_in_other_netns(
+fn has_foreign_upper_links_in_other_netns(
     link: &Link,
     record: &AttachmentRecord,
     detached: &[&AttachmentId],
@@ -199,6 +202,6 @@ fn has_foreign_uppers_in_other_netns(
         detached.iter().map(|owner| format_owner_mark(record.store, &owner.to_string())).collect();
     let is_being_detached =
         |upper: &Link| upper.alias.as_ref().is_some_and(|alias| marks.contains(alias));
-    let uppers = other_netns::find_upper_links(link.index)?;
+    let uppers = other_netns::find_child_links_in_other_netns(link.index)?;
     Ok(uppers.iter().any(|upper| !is_being_detached(upper)))
 }

@@ -36,12 +36,15 @@ impl OvsSideState {
 
     /// Returns the VLANs of the attachment's port, if no command has requested any and somebody
     /// has set some.
-    pub fn find_administrators_vlans(&self, record: &AttachmentRecord) -> Option<OvsPortVlans> {
+    pub fn find_manually_set_ovs_port_vlans(
+        &self,
+        record: &AttachmentRecord,
+    ) -> Option<OvsPortVlans> {
         let OvsdbState::Reachable(_, bridge_name_and_port) = &self.ovsdb else {
             return None;
         };
         let port = find_recorded_port(record, bridge_name_and_port.as_ref())?;
-        port.to_custom_vlans().filter(|_| record.vlan.is_none())
+        port.vlans_unless_default_or_untagged().filter(|_| record.vlan.is_none())
     }
 }
 
@@ -206,22 +209,22 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
     port_security::reject_userspace_ovs(record, bridge)?;
 
     if let [OvsDrift::InAllVlans(_)] = find_bridge_and_port_drift(record, side)[..] {
-        return Ok(Vec::from_iter(plan::confine_port_step(record)));
+        return Ok(Vec::from_iter(plan::plan_removing_ovs_port_from_all_vlans(record)));
     }
 
-    let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
+    let mut steps: Vec<_> = plan::plan_deleting_ovs_port(record).into_iter().collect();
     if bridge.row.is_none() {
         let accept_ra = linux_bridge::read_default_accept_ra();
-        steps.extend(plan::create_attachment_bridge_steps(record, bridge, accept_ra.as_deref()));
+        steps.extend(plan::plan_ovs_bridge_for_attachment(record, bridge, accept_ra.as_deref()));
     }
-    steps.extend(plan::add_port_step(record));
+    steps.extend(plan::plan_adding_ovs_port(record));
     Ok(steps)
 }
 
 /// Removes the Open vSwitch port of a stopped container if its link is gone, and returns whether a
 /// port was removed. Unlike a Linux bridge, Open vSwitch keeps a port after its link is deleted.
-pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let Some(step) = plan::delete_port_step(record) else {
+pub fn remove_ovs_port_if_link_is_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(step) = plan::plan_deleting_ovs_port(record) else {
         return Ok(false);
     };
     let mut netlink = ctx.open_host_netlink()?;
@@ -233,7 +236,7 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
         return Ok(false);
     }
     // Only the port knows these VLANs, and the container's next one must get them.
-    if side.find_administrators_vlans(record).is_some() {
+    if side.find_manually_set_ovs_port_vlans(record).is_some() {
         return Ok(false);
     }
 

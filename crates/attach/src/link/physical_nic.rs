@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, FailedSteps, fault_injection};
 use netpipe_host::bridge::port;
@@ -39,7 +39,7 @@ const RTPROT_RA: u8 = 9;
 
 /// Whether a NIC that carries the host's default route may be moved into a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostDefaultRoutePolicy {
+pub enum DefaultRouteNicMovePolicy {
     /// Reject such a NIC, because the host could lose its connection.
     Protect,
     /// Move the NIC anyway, as with `--take-default-route`.
@@ -53,7 +53,7 @@ pub fn validate_and_snapshot_nic(
     netlink: &mut NetlinkSocket,
     nic: &Link,
     owner: &AttachmentId,
-    default_route_policy: HostDefaultRoutePolicy,
+    default_route_policy: DefaultRouteNicMovePolicy,
 ) -> Result<OriginalNicState> {
     let name: IfName = nic.name.parse()?;
     let Some(mac) = nic.mac else {
@@ -66,8 +66,8 @@ pub fn validate_and_snapshot_nic(
     let error_message = || format!("cannot read the addresses and routes of `{name}`");
     let all_routes =
         raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
-    if default_route_policy == HostDefaultRoutePolicy::Protect {
-        check_no_default_route(nic, &all_routes)?;
+    if default_route_policy == DefaultRouteNicMovePolicy::Protect {
+        reject_nic_with_host_default_route(nic, &all_routes)?;
     }
 
     // Save the addresses, except those that the kernel generates again by itself.
@@ -82,7 +82,7 @@ pub fn validate_and_snapshot_nic(
     let mut neighbours =
         raw_ip_config::list_static_neighbours(netlink).or_fail_with(error_message)?;
     neighbours.retain(|(link, _)| *link == nic.index);
-    nic_users::warn_of_rules_left_behind(ctx, &name)?;
+    nic_users::warn_of_ip_rules_naming_departing_nic(ctx, &name)?;
 
     // A wireless NIC moves together with its radio. A virtual NIC has none.
     let is_virtual = nic.kind.is_some();
@@ -104,7 +104,7 @@ pub fn validate_and_snapshot_nic(
 }
 
 /// Rejects a NIC that carries the host's default route, or may carry it through a next-hop object.
-fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> {
+fn reject_nic_with_host_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> {
     let name = &nic.name;
     let is_default = |route: &RawRoute| route.is_default() && route.is_unicast();
     let default_route_of = |link_index: u32| {
@@ -150,7 +150,7 @@ fn select_routes_to_restore(
 
     let mut selected = RoutesToRestore::default();
     for (link_index, route) in all_routes {
-        if *link_index != nic.index || is_recreated_by_kernel(route, addresses) {
+        if *link_index != nic.index || is_route_readded_by_kernel(route, addresses) {
             continue;
         }
 
@@ -177,7 +177,7 @@ fn select_routes_to_restore(
 }
 
 /// Returns whether the kernel adds the route again by itself, once the NIC has its `addresses`.
-fn is_recreated_by_kernel(route: &RawRoute, addresses: &[RawAddress]) -> bool {
+fn is_route_readded_by_kernel(route: &RawRoute, addresses: &[RawAddress]) -> bool {
     let implies_route = |address: &RawAddress| address.implies_prefix_route(route.destination);
     let is_connected_route = route.is_proto_kernel() && addresses.iter().any(implies_route);
     route.is_kernel_local_or_multicast()
@@ -360,7 +360,7 @@ fn wait_for_nic_return(
         if find_nic_on_host(netlink, record)?.is_some() {
             return Ok(true);
         }
-        if !can_return_to_host(record) || Instant::now() >= deadline {
+        if !is_nic_that_survives_netns_deletion(record) || Instant::now() >= deadline {
             return Ok(false);
         }
         ctx.interrupt.fail_if_interrupted()?;
@@ -369,7 +369,7 @@ fn wait_for_nic_return(
 }
 
 /// Returns whether the record's NIC is physical, and so survives the end of its namespace.
-fn can_return_to_host(record: &AttachmentRecord) -> bool {
+fn is_nic_that_survives_netns_deletion(record: &AttachmentRecord) -> bool {
     record.original_nic_state.as_ref().is_some_and(|original_nic| original_nic.kind.is_none())
 }
 
@@ -390,7 +390,7 @@ fn missing_nic_message(record: &AttachmentRecord) -> String {
 /// Waits for a physical NIC to return to the host after its target has ended. Fails if it does not
 /// return in time. Does nothing for a virtual NIC or another kind of attachment.
 pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if record.kind != LinkKind::Phys || !can_return_to_host(record) {
+    if record.kind != LinkKind::Phys || !is_nic_that_survives_netns_deletion(record) {
         return Ok(());
     }
 
@@ -412,7 +412,7 @@ pub fn restore_nic_on_host(
 ) -> Result<FailedSteps> {
     // Run the steps even if the NIC has not come back.
     wait_for_nic_return(ctx, host, record)?;
-    let steps = teardown::detach_link_steps(record)?;
+    let steps = teardown::plan_removing_attachment_link(record)?;
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
@@ -420,7 +420,7 @@ pub fn restore_nic_on_host(
 ///
 /// Once the NIC is back on the host, a setting that cannot be restored, such as a route whose
 /// gateway has moved, only causes a warning and is not retried.
-pub fn filter_failures_to_retry(
+pub fn keep_retryable_nic_failures_warn_rest(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -476,10 +476,10 @@ pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Resul
         return Ok(false);
     }
 
-    let steps = teardown::detach_link_steps(record)?;
+    let steps = teardown::plan_removing_attachment_link(record)?;
     let failed = Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps);
-    let failed = filter_failures_to_retry(ctx, &mut host, record, failed)?;
-    first_failed_step_error(failed).map(|()| true)
+    let failed = keep_retryable_nic_failures_warn_rest(ctx, &mut host, record, failed)?;
+    fail_with_first_step_error(failed).map(|()| true)
 }
 
 /// Moves a NIC back to the host, from the target or from wherever the kernel put it, so that it can
@@ -498,8 +498,8 @@ pub fn return_nic_to_host(
     }
 
     // The steps of a detach bring the NIC back, and restore its saved state.
-    let steps = teardown::detach_link_steps(record)?;
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
+    let steps = teardown::plan_removing_attachment_link(record)?;
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
 
     let name = &record.link;
     let host_link = links::find(&mut open_target.host_netlink, name)?;
@@ -516,7 +516,7 @@ pub fn return_nic_to_host(
         &mut open_target.host_netlink,
         &nic,
         &record.owner,
-        HostDefaultRoutePolicy::AllowLoss,
+        DefaultRouteNicMovePolicy::AllowLoss,
     )?;
     // If the record's MAC or MTU was just the NIC's own value, update it to the NIC's current
     // value.

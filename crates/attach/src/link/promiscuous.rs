@@ -12,29 +12,34 @@ use netpipe_spec::BridgeOrPortFlag::Promiscuous;
 use netpipe_spec::{AttachRequest, IfName};
 
 /// Notes whether `request` is about to make an existing bridge promiscuous.
-pub(crate) fn note_flag_before_attach(ctx: &Context, request: &AttachRequest) -> Result<()> {
+pub(crate) fn write_marker_if_enabling_promiscuous(
+    ctx: &Context,
+    request: &AttachRequest,
+) -> Result<()> {
     if !request.bridge_flags.contains(&Promiscuous) {
         return Ok(());
     }
 
     let name = &request.link.name;
     let _lock = ctx.lock_bridge(name)?;
-    let path = note_dir(ctx).join(name.as_str());
+    let path = promiscuous_marker_dir_path(ctx).join(name.as_str());
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         Some(bridge) if !bridge.flags.contains(&Promiscuous) => {
-            file::create_private_dir(&note_dir(ctx))
+            file::create_private_dir(&promiscuous_marker_dir_path(ctx))
                 .and_then(|()| file::private_open_options().write(true).create(true).open(&path))
                 .map(drop)
                 .or_file_error("write", &path)
         }
         // Somebody else has set the flag since its last user left.
-        Some(_) if path.exists() && !is_flag_needed(ctx, name)? => file::remove_if_exists(&path),
+        Some(_) if path.exists() && !any_attachment_needs_promiscuous(ctx, name)? => {
+            file::remove_if_exists(&path)
+        }
         _ => Ok(()),
     }
 }
 
 /// The caller holds the bridge's lock, and has deleted `removed`. A failure is only a warning.
-pub(crate) fn clear_flag_after_last_user(ctx: &Context, removed: &AttachmentRecord) {
+pub(crate) fn disable_promiscuous_after_last_user(ctx: &Context, removed: &AttachmentRecord) {
     if removed.bridge_flags.contains(&Promiscuous)
         && let Err(error) = clear_flag_if_unused(&ctx.to_uninterruptible(), &removed.link)
     {
@@ -43,7 +48,9 @@ pub(crate) fn clear_flag_after_last_user(ctx: &Context, removed: &AttachmentReco
 }
 
 fn clear_flag_if_unused(ctx: &Context, bridge: &IfName) -> Result<()> {
-    if !note_dir(ctx).join(bridge.as_str()).exists() || is_flag_needed(ctx, bridge)? {
+    if !promiscuous_marker_dir_path(ctx).join(bridge.as_str()).exists()
+        || any_attachment_needs_promiscuous(ctx, bridge)?
+    {
         return Ok(());
     }
 
@@ -55,11 +62,11 @@ fn clear_flag_if_unused(ctx: &Context, bridge: &IfName) -> Result<()> {
     run_steps_or_roll_back(ctx, netlink, &[step])
 }
 
-fn is_flag_needed(ctx: &Context, bridge: &IfName) -> Result<bool> {
+fn any_attachment_needs_promiscuous(ctx: &Context, bridge: &IfName) -> Result<bool> {
     let attachments = ctx.registry()?.attachments_on_link(bridge)?;
     Ok(attachments.iter().any(|record| record.bridge_flags.contains(&Promiscuous)))
 }
 
-fn note_dir(ctx: &Context) -> PathBuf {
+fn promiscuous_marker_dir_path(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("promiscuous-bridges")
 }

@@ -52,25 +52,25 @@ pub fn plan_attachment(
         peer,
     };
     let peer_nsenter = input.peer.as_ref().map(|peer| peer.enter);
-    let link_steps = link_kind::create_link_steps(&input)?;
+    let link_steps = link_kind::plan_attachment_link_creation(&input)?;
 
     let mut steps = Vec::from_iter(plan_leftover_table_deletion(record));
     steps.extend(link_steps);
     // Set up traffic shaping before the link is up, so that no packet leaves unshaped.
-    steps.extend(shaping::new_link_qdisc_steps(record, peer_nsenter)?);
+    steps.extend(shaping::plan_shaping_new_link(record, peer_nsenter)?);
     steps.extend(plan_addresses_and_routes(record, defaults, &record.addresses, netns_state)?);
 
     let lease_steps =
-        lease::dynamic_address_request_steps(record, &record.leasing.requested_kinds, netns_state);
+        lease::plan_dhcp_or_slaac_requests(record, &record.leasing.requested_kinds, netns_state);
     insert_before_announcement(&mut steps, lease_steps);
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
-        delay_announcement_until_forwarding(port, bridge, &mut steps);
+        plan_announcement_after_port_forwards(port, bridge, &mut steps);
     }
     if let (AttachPoint::Ovs(bridge), Some(port)) = (attach_point, &record.host_ifname) {
-        await_ovs_spanning_tree(port, bridge, &mut steps);
+        insert_wait_step_for_ovs_stp(port, bridge, &mut steps);
     }
     if *attach_point == AttachPoint::Veth {
-        steps.extend(link_kind::veth::peer_announce_steps(&input)?);
+        steps.extend(link_kind::veth::plan_announcing_peer_addresses(&input)?);
     }
     Ok(steps)
 }
@@ -119,7 +119,7 @@ fn read_accept_ra_if_bridge_is_new(
 /// earlier announcement would be lost.
 ///
 /// A separate waiting step is added only if the bridge runs spanning tree.
-fn delay_announcement_until_forwarding(
+fn plan_announcement_after_port_forwards(
     name: &IfName,
     bridge: &RequestedBridge,
     steps: &mut Vec<Step>,
@@ -137,7 +137,7 @@ fn delay_announcement_until_forwarding(
 }
 
 /// Makes lease requests and the address announcement wait until `port` forwards, if its bridge runs STP or RSTP.
-fn await_ovs_spanning_tree(port: &IfName, bridge: &OvsBridge, steps: &mut Vec<Step>) {
+fn insert_wait_step_for_ovs_stp(port: &IfName, bridge: &OvsBridge, steps: &mut Vec<Step>) {
     if !bridge.row.as_ref().is_some_and(|row| row.stp || row.rstp) {
         return;
     }
@@ -173,7 +173,7 @@ pub fn plan_addresses_and_routes(
         mtu: record.mtu,
         addresses,
         families: IpFamilySet::from_addresses(addresses.iter().copied())
-            | IpFamilySet::from_lease_requests(record),
+            | IpFamilySet::from_requested_dynamic_families(record),
         defaults: &defaults,
         metric: default_routes::metrics_for_attachment(record),
         keeps_other_defaults: record.metric.is_some(),
@@ -182,8 +182,12 @@ pub fn plan_addresses_and_routes(
         announce: record.should_announce_addresses(),
         accepts_router_advertisements: record.accepts_ra(),
     };
-    let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
-    netpipe_plan::iproute_edits::apply_to_steps(record, netns_state, &mut steps);
+    let mut steps = addressing::plan_interface_ip_config(&desired, netns_state)?;
+    netpipe_plan::iproute_edits::adjust_planned_routes_for_user_edits(
+        record,
+        netns_state,
+        &mut steps,
+    );
 
     // If IPv6 is off in the namespace, the steps turn it on for loopback. If the target is the
     // host, fail instead, because the host's own settings must not be changed.
@@ -209,9 +213,9 @@ pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step
             Step::AddAddress { side: NetnsSide::Target, dev, ip } => {
                 simulate_add_address(netns_state, dev, *ip);
             }
-            Step::AddRoute(route) => netns_state.add_planned_route(&route.route, &route.dev),
+            Step::AddRoute(route) => netns_state.add_route_to_snapshot(&route.route, &route.dev),
             Step::Policy(PolicyRoutingStep::AddRoute { dev, route }) => {
-                netns_state.add_planned_table_route(route, dev);
+                netns_state.add_non_main_route_to_snapshot(route, dev);
             }
             Step::Policy(PolicyRoutingStep::DelRoute { route: deleted, .. }) => {
                 let routes = &mut netns_state.policy.routes;

@@ -1,7 +1,7 @@
 //! Handles the far end of a veth pair that connects two containers directly.
 //!
 //! The pair has one record, stored under one target, and the end in the other is its *peer*.
-//! `peer_view()` returns a copy of the record with the two ends swapped, so that code for an
+//! `attachment_seen_from_veth_peer()` returns a copy of the record with the two ends swapped, so that code for an
 //! ordinary interface works on the peer too. Both targets must be locked for a change, and either
 //! may stop or restart without the other.
 
@@ -115,7 +115,7 @@ pub fn build_peer_end_record(
     for address in &addresses {
         peer_target
             .netns_state
-            .check_address_free(*address, &ifname, allow_same_subnet)
+            .reject_address_or_subnet_in_use(*address, &ifname, allow_same_subnet)
             .map_err(|error| error.with_prefix(&format!("in `{target}`")))?;
     }
 
@@ -123,7 +123,7 @@ pub fn build_peer_end_record(
         target: target.clone(),
         mac: match &request.peer_mac {
             Some(mac) => mac.0,
-            None => names::derive_target_mac(&peer_id),
+            None => names::derive_container_side_mac(&peer_id),
         },
         ifname,
         container: peer.container.clone(),
@@ -193,7 +193,7 @@ pub fn derive_network_name_for_pair(
 /// Returns whether the peer target has ended permanently. A namespace without a container counts as
 /// ended once another namespace replaces it.
 pub fn is_peer_target_gone_for_good(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let Some(peer_record) = record.peer_view() else {
+    let Some(peer_record) = record.attachment_seen_from_veth_peer() else {
         return Ok(false);
     };
     Ok(match target_state::query_for_record(ctx, &peer_record)? {
@@ -209,7 +209,7 @@ pub fn delete_peer_end(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let Some(peer_record) = record.peer_view() else {
+    let Some(peer_record) = record.attachment_seen_from_veth_peer() else {
         return Ok(FailedSteps::new());
     };
     let TargetState::Here(peer_target) = target_state::query_for_record(ctx, &peer_record)? else {
@@ -225,8 +225,9 @@ pub fn delete_peer_end(
 /// Restores the sysctls that were changed for a veth pair's other end, if that end's namespace
 /// still exists.
 pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<FailedSteps> {
-    let Some(peer_record) =
-        record.peer_view().filter(|peer_record| !peer_record.saved.sysctls.is_empty())
+    let Some(peer_record) = record
+        .attachment_seen_from_veth_peer()
+        .filter(|peer_record| !peer_record.saved.sysctls.is_empty())
     else {
         return Ok(FailedSteps::new());
     };
@@ -247,7 +248,7 @@ pub fn plan_stale_peer_deletion(
     record: &AttachmentRecord,
     peer_target: &mut OpenVethPeerTarget,
 ) -> Option<Step> {
-    let peer_record = record.peer_view()?;
+    let peer_record = record.attachment_seen_from_veth_peer()?;
     let mark = peer_record.owner_mark();
     let is_peer_end = |link: &&netpipe_sys::link::Link| {
         link.matches_mac_or_owner_mark(Some(peer_record.mac), Some(&mark))
@@ -262,5 +263,5 @@ pub fn plan_stale_peer_deletion(
         mac: Some(peer_record.mac),
         mark: Some(mark),
     };
-    Some(veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
+    Some(veth_step::wrap_step_for_peer_netns(&peer_target.exec_prefix, step))
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use super::claim_or_withhold_names;
+use super::claim_dns_names_or_withhold_taken_ones;
 use super::engine_view::{EngineContainerListing, list_containers_by_engine};
 use netpipe_base::Result;
 use netpipe_containers::networks::DRIVER_NAME;
@@ -32,7 +32,7 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
     for record in records {
         let mut claimed = record.clone();
         if claimed.stateful.is_none() {
-            claimed.stateful = find_stateful(ctx, &mut engines, &record)?;
+            claimed.stateful = find_stateful_container_of_record(ctx, &mut engines, &record)?;
         }
         if claimed.stateful.is_none() {
             continue;
@@ -42,41 +42,44 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
         if registry.attachment(&record.owner)?.as_ref() != Some(&record) {
             continue;
         }
-        claim_or_withhold_names(ctx, &mut claimed, &record)?;
+        claim_dns_names_or_withhold_taken_ones(ctx, &mut claimed, &record)?;
         if claimed != record {
             registry.update_attachment(&record, &claimed)?;
         }
     }
 
-    engines.iter_mut().try_for_each(|engine| adopt_stopped_containers_once(ctx, engine))
+    engines.iter_mut().try_for_each(|engine| claim_stopped_container_names_once(ctx, engine))
 }
 
 /// A later pass would hand a stopped container the name of another host's that is merely down.
-fn adopt_stopped_containers_once(ctx: &Context, engine: &mut EngineContainerListing) -> Result<()> {
+fn claim_stopped_container_names_once(
+    ctx: &Context,
+    engine: &mut EngineContainerListing,
+) -> Result<()> {
     let EngineContainerListing { client, containers } = engine;
     let registry = ctx.registry()?;
     let socket = client.socket_path_on_host();
     let fabric = ctx.membership.as_ref().map(|member| member.fabric.id);
     if !containers.iter().any(|listed| listed.has_volume)
-        || registry.has_adopted_names(&socket, fabric)?
+        || registry.has_claimed_stopped_container_names(&socket, fabric)?
     {
         return Ok(());
     }
-    let Some(networks) = map_engine_networks(ctx, client)? else {
+    let Some(networks) = map_engine_networks_to_registered(ctx, client)? else {
         return Ok(());
     };
 
     for stopped in containers.iter().filter(|listed| listed.state == "exited") {
         if let Some(stateful) = client.find_stateful(&stopped.to_container(), &ctx.interrupt)? {
-            claim_names_of_stopped(ctx, stopped, &stateful, &networks)?;
+            claim_dns_names_of_stopped_container(ctx, stopped, &stateful, &networks)?;
         }
     }
-    registry.note_adopted_names(&socket, fabric)
+    registry.record_stopped_container_names_claimed(&socket, fabric)
 }
 
 /// Maps the names of an engine's networks to the registered networks behind them. Returns `None` if
 /// Podman does not list its networks.
-fn map_engine_networks(
+fn map_engine_networks_to_registered(
     ctx: &Context,
     client: &mut EngineClient,
 ) -> Result<Option<BTreeMap<String, NetworkName>>> {
@@ -107,7 +110,7 @@ pub fn list_stateful_container_ids(ctx: &Context, sockets: &[PathBuf]) -> Result
 
 /// Claims the name and the Compose service of a container that was stopped before its host made
 /// claims. Its links in the engine's networks have no records then.
-fn claim_names_of_stopped(
+fn claim_dns_names_of_stopped_container(
     ctx: &Context,
     stopped: &ListedContainer,
     stateful: &StatefulContainer,
@@ -124,8 +127,8 @@ fn claim_names_of_stopped(
         if registry.network_record(network)?.is_none() {
             continue;
         }
-        let claims = registry.list_name_claims(network)?;
-        let members = registry.list_members_on_all_hosts(network)?;
+        let claims = registry.list_dns_name_claims_in_network(network)?;
+        let members = registry.list_network_attachments_on_all_hosts(network)?;
         let mut free_names = names.clone();
         free_names.dedup();
         free_names.retain(|name| {
@@ -133,7 +136,7 @@ fn claim_names_of_stopped(
                 && members.iter().all(|member| !member.dns_names().contains(name))
         });
         if !free_names.is_empty() {
-            registry.edit_name_claims(network, &free_names, |containers| {
+            registry.update_dns_name_claims_in_store(network, &free_names, |containers| {
                 if containers.is_empty() {
                     containers.push(stateful.clone());
                 }
@@ -143,7 +146,7 @@ fn claim_names_of_stopped(
     Ok(())
 }
 
-fn find_stateful(
+fn find_stateful_container_of_record(
     ctx: &Context,
     engines: &mut [EngineContainerListing],
     record: &AttachmentRecord,

@@ -37,7 +37,7 @@ pub struct AddedNameClaims(Vec<(NetworkName, Vec<String>, String)>);
 
 impl AddedNameClaims {
     /// Takes back the claims of all containers but those that were `attached`.
-    pub fn keep_only<'a>(
+    pub fn roll_back_claims_unless_attached<'a>(
         mut self,
         ctx: &Context,
         attached: impl Iterator<Item = &'a AttachmentRecord>,
@@ -78,9 +78,9 @@ impl<'a> NameRequest<'a> {
     ) -> Option<Self> {
         let container = record.stateful.as_deref()?;
         let network = record.network.as_ref()?;
-        let names = record.names_to_claim();
+        let names = record.stateful_dns_names_to_claim();
         let previous = previous.filter(|previous| previous.network == record.network);
-        let previous_names = previous.map(AttachmentRecord::answered_dns_names);
+        let previous_names = previous.map(AttachmentRecord::dns_names_except_withheld);
         (ctx.records.is_shared() && !names.is_empty()).then(|| Self {
             ctx,
             record,
@@ -92,7 +92,7 @@ impl<'a> NameRequest<'a> {
     }
 
     /// Returns the names for which another host's claim comes first in `claims`.
-    fn find_claimed_elsewhere(&self, claims: &[NameClaimRecord]) -> Vec<TakenName> {
+    fn find_names_claimed_by_other_hosts(&self, claims: &[NameClaimRecord]) -> Vec<TakenName> {
         let first_claims =
             self.names.iter().filter_map(|name| claims.iter().find(|claim| claim.name == *name));
         first_claims
@@ -106,8 +106,11 @@ impl<'a> NameRequest<'a> {
     }
 
     /// Returns the names that other hosts have, by a claim or by a record of release 0.6.0.
-    fn find_taken(&self, claims: &[NameClaimRecord]) -> Result<Vec<TakenName>> {
-        let mut taken = self.find_claimed_elsewhere(claims);
+    fn find_names_taken_by_other_hosts(
+        &self,
+        claims: &[NameClaimRecord],
+    ) -> Result<Vec<TakenName>> {
+        let mut taken = self.find_names_claimed_by_other_hosts(claims);
         let mut unclaimed = self.names.clone();
         unclaimed.retain(|name| claims.iter().all(|claim| claim.name != *name));
         if unclaimed.is_empty() {
@@ -121,11 +124,11 @@ impl<'a> NameRequest<'a> {
         }
 
         let registry = self.ctx.registry()?;
-        for other in registry.list_members_on_all_hosts(self.network)? {
-            if other.owner.host == self.ctx.host || !other.has_unclaimed_volumes() {
+        for other in registry.list_network_attachments_on_all_hosts(self.network)? {
+            if other.owner.host == self.ctx.host || !other.has_volumes_but_claims_no_dns_name() {
                 continue;
             }
-            for name in unclaimed.intersection(&other.answered_dns_names()) {
+            for name in unclaimed.intersection(&other.dns_names_except_withheld()) {
                 // Of two containers that both have the name already, the earlier one keeps it.
                 let keeps_name = self.previous_names.contains(name)
                     && registry.attachment_create_revision(&self.record.owner)?
@@ -134,7 +137,7 @@ impl<'a> NameRequest<'a> {
                     taken.push(TakenName {
                         name: name.clone(),
                         host: other.owner.host.clone(),
-                        container: other.current_target().to_string(),
+                        container: other.target_for_netns_lookup().to_string(),
                     });
                 }
             }
@@ -163,27 +166,31 @@ impl<'a> NameRequest<'a> {
         }
 
         let registry = self.ctx.registry()?;
-        registry.edit_name_claims(self.network, &missing, |containers| {
+        registry.update_dns_name_claims_in_store(self.network, &missing, |containers| {
             if !containers.iter().any(is_same) {
                 containers.push(self.container.clone());
             }
         })?;
         let id = self.container.id.clone();
         let added = AddedNameClaims(vec![(self.network.clone(), missing, id)]);
-        let claims =
-            registry.list_name_claims(self.network).inspect_err(|_| added.roll_back(self.ctx))?;
-        Ok((added, self.find_claimed_elsewhere(&claims)))
+        let claims = registry
+            .list_dns_name_claims_in_network(self.network)
+            .inspect_err(|_| added.roll_back(self.ctx))?;
+        Ok((added, self.find_names_claimed_by_other_hosts(&claims)))
     }
 
     /// Claims all the names, or none.
-    fn claim_or_refuse(&self, starting: Option<&StartingContainer>) -> Result<AddedNameClaims> {
-        let claims = self.ctx.registry()?.list_name_claims(self.network)?;
-        let mut taken = self.find_taken(&claims)?;
+    fn claim_all_dns_names_or_fail(
+        &self,
+        starting: Option<&StartingContainer>,
+    ) -> Result<AddedNameClaims> {
+        let claims = self.ctx.registry()?.list_dns_name_claims_in_network(self.network)?;
+        let mut taken = self.find_names_taken_by_other_hosts(&claims)?;
         let mut added = AddedNameClaims::default();
         if taken.is_empty() {
             (added, taken) = self.write_claims(&claims)?;
         }
-        let Some(error) = self.build_refusal(&taken) else {
+        let Some(error) = self.build_dns_name_in_use_error(&taken) else {
             return Ok(added);
         };
 
@@ -195,7 +202,7 @@ impl<'a> NameRequest<'a> {
         Err(error)
     }
 
-    fn build_refusal(&self, taken: &[TakenName]) -> Option<Error> {
+    fn build_dns_name_in_use_error(&self, taken: &[TakenName]) -> Option<Error> {
         // The shortest name is most likely the one that clients use.
         let taken = taken.iter().min_by_key(|taken| taken.name.len())?;
         let [name, host, container] =
@@ -236,8 +243,9 @@ pub fn claim_names<'a>(
     let mut all_added = AddedNameClaims::default();
     for (record, previous) in records {
         if let Some(request) = NameRequest::new(ctx, record, previous) {
-            let added =
-                request.claim_or_refuse(starting).inspect_err(|_| all_added.roll_back(ctx))?;
+            let added = request
+                .claim_all_dns_names_or_fail(starting)
+                .inspect_err(|_| all_added.roll_back(ctx))?;
             all_added.0.extend(added.0);
         }
     }
@@ -249,19 +257,21 @@ pub fn check_names_are_free(ctx: &Context, record: &AttachmentRecord) -> Result<
     let Some(request) = NameRequest::new(ctx, record, None) else {
         return Ok(());
     };
-    let taken = request.find_taken(&ctx.registry()?.list_name_claims(request.network)?)?;
-    request.build_refusal(&taken).map_or(Ok(()), Err)
+    let taken = request.find_names_taken_by_other_hosts(
+        &ctx.registry()?.list_dns_name_claims_in_network(request.network)?,
+    )?;
+    request.build_dns_name_in_use_error(&taken).map_or(Ok(()), Err)
 }
 
 /// Claims the names of a container that is joining a Docker network, before `record` has them.
 /// `list_names` returns the container's short ID first.
-pub fn claim_names_at_join(
+pub fn claim_dns_names_at_docker_join(
     ctx: &Context,
     record: &AttachmentRecord,
     starting: &StartingContainer,
     list_names: impl FnOnce() -> Vec<DnsAlias>,
 ) -> Result<()> {
-    let stateful = starting.container.to_stateful();
+    let stateful = starting.container.describe_container_if_stateful();
     let Some(mut container) = stateful.filter(|_| ctx.records.is_shared()) else {
         return Ok(());
     };
@@ -277,26 +287,26 @@ pub fn claim_names_at_join(
         ..record.clone()
     };
     match NameRequest::new(ctx, &named_record, None) {
-        Some(request) => request.claim_or_refuse(Some(starting)).map(drop),
+        Some(request) => request.claim_all_dns_names_or_fail(Some(starting)).map(drop),
         None => Ok(()),
     }
 }
 
 /// Claims the names of a container that can no longer be refused, and adds those that another host
 /// has to `record.withheld_names`. The caller writes the record in place of `previous`.
-pub fn claim_or_withhold_names(
+pub fn claim_dns_names_or_withhold_taken_ones(
     ctx: &Context,
     record: &mut AttachmentRecord,
     previous: &AttachmentRecord,
 ) -> Result<()> {
     // Each round withholds at least one name, or is the last.
     while let Some(request) = NameRequest::new(ctx, record, Some(previous)) {
-        let claims = ctx.registry()?.list_name_claims(request.network)?;
-        let mut taken = request.find_taken(&claims)?;
+        let claims = ctx.registry()?.list_dns_name_claims_in_network(request.network)?;
+        let mut taken = request.find_names_taken_by_other_hosts(&claims)?;
         if taken.is_empty() {
             (_, taken) = request.write_claims(&claims)?;
         }
-        let Some(reason) = request.build_refusal(&taken) else {
+        let Some(reason) = request.build_dns_name_in_use_error(&taken) else {
             break;
         };
 

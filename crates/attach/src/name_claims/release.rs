@@ -11,19 +11,19 @@ use netpipe_context::Context;
 use netpipe_registry::name_claim::NameClaimRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::NetworkName;
-use netpipe_spec::stateful::{StatefulContainer, replaceable_compose_service};
+use netpipe_spec::stateful::{StatefulContainer, compose_service_unless_one_off_container};
 
 /// A container's share in a claim that it does not seem to need.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnusedName {
+pub struct UnusedDnsNameClaim {
     pub network: NetworkName,
     pub name: String,
     container_id: String,
-    pub reason: UnusedNameReason,
+    pub reason: UnusedNameClaimReason,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UnusedNameReason {
+pub enum UnusedNameClaimReason {
     /// The container was removed, and no replacement is waiting for the name.
     Removed,
     /// The container or its replacement runs without the name, or its first start has failed. It
@@ -31,7 +31,7 @@ pub enum UnusedNameReason {
     RunsWithoutName,
 }
 
-impl UnusedName {
+impl UnusedDnsNameClaim {
     pub fn release(&self, ctx: &Context) -> Result<()> {
         let names = std::slice::from_ref(&self.name);
         release_names(ctx, &self.network, names, &self.container_id)
@@ -44,13 +44,13 @@ pub(super) fn release_names(
     names: &[String],
     container_id: &str,
 ) -> Result<()> {
-    ctx.registry()?.edit_name_claims(network, names, |containers| {
+    ctx.registry()?.update_dns_name_claims_in_store(network, names, |containers| {
         containers.retain(|container| container.id != container_id);
     })
 }
 
 pub(super) fn release_all_names(ctx: &Context, container_id: &str) -> Result<()> {
-    for claim in ctx.registry()?.list_own_name_claims()? {
+    for claim in ctx.registry()?.list_dns_name_claims_of_this_host()? {
         if claim.containers.iter().any(|held| held.id == container_id) {
             release_names(ctx, &claim.network, &[claim.name], container_id)?;
         }
@@ -66,7 +66,7 @@ pub fn release_names_of_detached(ctx: &Context, detached: &[AttachmentRecord]) -
         };
 
         let remaining = ctx.registry()?.attachments_of_target(&record.owner.target)?;
-        let mut names = Vec::from_iter(record.names_to_claim());
+        let mut names = Vec::from_iter(record.stateful_dns_names_to_claim());
         names.retain(|name| !remaining.iter().any(|link| has_name(link, network, name)));
         release_names(ctx, network, &names, &container.id)?;
     }
@@ -74,13 +74,13 @@ pub fn release_names_of_detached(ctx: &Context, detached: &[AttachmentRecord]) -
 }
 
 fn has_name(record: &AttachmentRecord, network: &NetworkName, name: &str) -> bool {
-    record.network.as_ref() == Some(network) && record.names_to_claim().contains(name)
+    record.network.as_ref() == Some(network) && record.stateful_dns_names_to_claim().contains(name)
 }
 
 /// Compares this host's claims with its records and with the engines at `sockets`.
-pub fn find_unused_names(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<UnusedName>> {
+pub fn find_unused_names(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<UnusedDnsNameClaim>> {
     // The claims are read first, so that each of their containers is older than the lists.
-    let claims = ctx.registry()?.list_own_name_claims()?;
+    let claims = ctx.registry()?.list_dns_name_claims_of_this_host()?;
     if claims.is_empty() {
         return Ok(Vec::new());
     }
@@ -97,8 +97,10 @@ pub fn find_unused_names(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<Unuse
                     && has_name(record, &claim.network, &claim.name)
             });
             let may_exist = || may_exist_unlisted(container, &engines);
-            if let Some(reason) = judge_container(container, claim, &listed, has_link, may_exist) {
-                unused.push(UnusedName {
+            if let Some(reason) =
+                find_reason_name_claim_is_unused(container, claim, &listed, has_link, may_exist)
+            {
+                unused.push(UnusedDnsNameClaim {
                     network: claim.network.clone(),
                     name: claim.name.clone(),
                     container_id: container.id.clone(),
@@ -124,13 +126,13 @@ fn may_exist_unlisted(container: &StatefulContainer, engines: &[EngineContainerL
 }
 
 /// Returns why `container` does not need its share in `claim`, or `None` if it does.
-fn judge_container(
+fn find_reason_name_claim_is_unused(
     container: &StatefulContainer,
     claim: &NameClaimRecord,
     listed: &[&ListedContainer],
     has_link: bool,
     may_exist_unlisted: impl FnOnce() -> bool,
-) -> Option<UnusedNameReason> {
+) -> Option<UnusedNameClaimReason> {
     if let Some(itself) = listed.iter().find(|other| other.id == container.id) {
         // One that has never run has no data. A predecessor's share keeps the name on this host.
         // Podman 4 lists all its containers as created after a reboot.
@@ -138,16 +140,16 @@ fn judge_container(
         let has_never_run =
             itself.state == "created" && !container.described_in.as_ref().is_some_and(is_podmans);
         let lacks_name = (itself.state == "running" || has_never_run) && !has_link;
-        return lacks_name.then_some(UnusedNameReason::RunsWithoutName);
+        return lacks_name.then_some(UnusedNameClaimReason::RunsWithoutName);
     }
 
     let replacements = Vec::from_iter(listed.iter().filter(|other| {
         let is_same_service = container.compose.is_some()
-            && replaceable_compose_service(&other.labels) == container.compose;
+            && compose_service_unless_one_off_container(&other.labels) == container.compose;
         is_same_service || other.name == container.name
     }));
     if replacements.is_empty() {
-        return (!may_exist_unlisted()).then_some(UnusedNameReason::Removed);
+        return (!may_exist_unlisted()).then_some(UnusedNameClaimReason::Removed);
     }
 
     // A replacement that has never run loses its share if its start is refused.
@@ -155,17 +157,17 @@ fn judge_container(
         other.state != "created" && claim.containers.iter().any(|held| held.id == other.id)
     });
     if has_taken_over {
-        return Some(UnusedNameReason::Removed);
+        return Some(UnusedNameClaimReason::Removed);
     }
     let all_run = replacements.iter().all(|other| other.state == "running");
-    all_run.then_some(UnusedNameReason::RunsWithoutName)
+    all_run.then_some(UnusedNameClaimReason::RunsWithoutName)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::UnusedNameReason::{Removed, RunsWithoutName};
+    use super::UnusedNameClaimReason::{Removed, RunsWithoutName};
     use super::*;
 
     /// Parses `ID NAME STATE COMPOSE_SERVICE`.
@@ -211,7 +213,10 @@ mod tests {
         ] {
             let other = parse_listed(listed);
             let container = &claim.containers[0];
-            let verdict = judge_container(container, &claim, &[&other], has_link, || may_exist);
+            let verdict =
+                find_reason_name_claim_is_unused(container, &claim, &[&other], has_link, || {
+                    may_exist
+                });
             assert_eq!(verdict, expected, "{listed}");
         }
 
@@ -220,6 +225,9 @@ mod tests {
             ..claim.containers[0].clone()
         };
         let rebooted = parse_listed("old db-1 created db");
-        assert_eq!(judge_container(&of_podman, &claim, &[&rebooted], false, || false), None);
+        assert_eq!(
+            find_reason_name_claim_is_unused(&of_podman, &claim, &[&rebooted], false, || false),
+            None
+        );
     }
 }

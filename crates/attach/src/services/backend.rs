@@ -90,7 +90,7 @@ pub fn edit_record_and_sync_router(
         // A backend's published ports belong to its first service. If that service changes, even
         // unchanged ports must be checked again.
         let ports_changed = before.publish != after.publish
-            || before.published_ports_service() != after.published_ports_service();
+            || before.service_owning_published_ports() != after.service_owning_published_ports();
         if ports_changed {
             return publish::lock_and_check_ports(ctx, after, Some(before));
         }

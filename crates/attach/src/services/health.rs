@@ -15,17 +15,17 @@ use netpipe_spec::{BackendHealth, Target};
 
 /// Sets the initial health in `record` if the attachment is a backend of a service. Call it when
 /// the backend is new, or its container has a new network namespace.
-pub(crate) fn set_initial_status(
+pub(crate) fn set_initial_backend_health(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &mut AttachmentRecord,
 ) {
     if record.backend.is_some() {
-        record.set_health(choose_initial_status(ctx, resolved_target));
+        record.set_health(choose_initial_backend_health(ctx, resolved_target));
     }
 }
 
-fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
+fn choose_initial_backend_health(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
     let engine_network = ctx.origin.engine_network().map(|membership| &membership.name);
     // On a Docker network the agent itself is the network driver, so it is known to be running and
     // to monitor the container.

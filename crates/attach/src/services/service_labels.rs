@@ -51,7 +51,7 @@ impl OtherContainerLink {
     /// Returns whether this link keeps the container's services when the container gets a new link
     /// in `network`. A backend in the same tenant keeps them, unless only the new link has outbound
     /// NAT.
-    fn keeps_services_from(&self, network: &NetworkSpec) -> bool {
+    fn retains_services_over_new_link(&self, network: &NetworkSpec) -> bool {
         let gives_way = network.has_outbound_nat() && !self.has_outbound_nat;
         self.is_backend_in(network) && !gives_way
     }
@@ -92,7 +92,7 @@ pub fn read_network_with_internal_flag(
 ///
 /// A link with outbound NAT takes the services over from a link on an internal network, which
 /// cannot publish ports.
-pub fn select_for_link(
+pub fn select_label_services_and_ports(
     labelled: &ServiceExposureLabels,
     network: &NetworkSpec,
     other_links: &[OtherContainerLink],
@@ -100,8 +100,8 @@ pub fn select_for_link(
     // Services are balanced by the tenant's router, so the network's traffic has to pass through
     // it.
     let is_routed_by_tenant = network.router_bypass_reason().is_none();
-    let gets_services =
-        is_routed_by_tenant && !other_links.iter().any(|other| other.keeps_services_from(network));
+    let gets_services = is_routed_by_tenant
+        && !other_links.iter().any(|other| other.retains_services_over_new_link(network));
 
     let ports_may_go_here = gets_services || labelled.services.is_empty();
     let gets_ports = network.has_outbound_nat() && ports_may_go_here;
@@ -135,16 +135,16 @@ pub fn find_unassigned_services_and_ports(
 }
 
 /// Returns the services and ports from a container's labels for its last link: those that
-/// `select_for_link` selects, plus all that no other link has taken.
+/// `select_label_services_and_ports` selects, plus all that no other link has taken.
 ///
 /// If this link cannot take them either, the network's checks later reject the container with the
 /// actual reason.
-pub fn select_remainder_for_last_link(
+pub fn select_remaining_services_and_ports(
     labelled: &ServiceExposureLabels,
     network: &NetworkSpec,
     other_links: &[OtherContainerLink],
 ) -> ServiceExposureLabels {
-    let selected = select_for_link(labelled, network, other_links);
+    let selected = select_label_services_and_ports(labelled, network, other_links);
     let mut unassigned = find_unassigned_services_and_ports(labelled, other_links);
     // This link may get the services although another link has them, for example if that link is in
     // another tenant.
@@ -189,9 +189,9 @@ pub fn add_services_and_ports_to_request(
 
     let other_links = OtherContainerLink::from_records(ctx, &other_records)?;
     let selected = if is_last {
-        select_remainder_for_last_link(labelled, network, &other_links)
+        select_remaining_services_and_ports(labelled, network, &other_links)
     } else {
-        select_for_link(labelled, network, &other_links)
+        select_label_services_and_ports(labelled, network, &other_links)
     };
     if !selected.services.is_empty() {
         request.services = selected.services;
@@ -216,7 +216,10 @@ fn add_and_check_label_ports(
     added_ports.retain(|port| !port.fabric);
     // Check as `RequestOrigin::Netpipe`: for an engine that binds its ports itself, the check would
     // not look for conflicting sockets on the host.
-    publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
+    publish::check_host_ip_and_port_available(
+        &ctx.clone_with_request_origin(RequestOrigin::Netpipe),
+        &added_ports,
+    )
 }
 
 /// Keeps a container from being a backend twice in one tenant. Removes the services from each of
@@ -285,7 +288,7 @@ pub(crate) fn set_services_and_reply_routes(
         let is_new_backend = record_to_edit.backend.is_none();
         record_to_edit.set_services(services);
         if is_new_backend {
-            health::set_initial_status(ctx, open_target.resolved_target, record_to_edit);
+            health::set_initial_backend_health(ctx, open_target.resolved_target, record_to_edit);
             if has_other_links {
                 multihomed::add_reply_routes_to_record(record_to_edit, &network);
             }
@@ -305,8 +308,8 @@ pub(crate) fn set_services_and_reply_routes(
 #[cfg(test)]
 mod tests {
     use super::{
-        NetworkSpec, OtherContainerLink, ServiceExposureLabels, select_for_link,
-        select_remainder_for_last_link,
+        NetworkSpec, OtherContainerLink, ServiceExposureLabels, select_label_services_and_ports,
+        select_remaining_services_and_ports,
     };
 
     fn tenant_network(tenant: &str) -> NetworkSpec {
@@ -350,9 +353,13 @@ mod tests {
             ("also layer 2", &layer2, Some(nat_backend()), (0, 0), (0, 0)),
         ] {
             let others = other.as_slice();
-            assert_eq!(count(select_for_link(&labelled, network, others)), expected, "{case}");
             assert_eq!(
-                count(select_remainder_for_last_link(&labelled, network, others)),
+                count(select_label_services_and_ports(&labelled, network, others)),
+                expected,
+                "{case}"
+            );
+            assert_eq!(
+                count(select_remaining_services_and_ports(&labelled, network, others)),
                 expected_as_last,
                 "{case}"
             );

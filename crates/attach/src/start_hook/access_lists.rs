@@ -16,7 +16,7 @@ use netpipe_spec::{AccessLists, AttachRequest};
 
 /// Updates each record's access lists to those that the starting container requests. A manually
 /// attached link keeps any list that no label replaces.
-pub(super) fn apply_to_attachments(
+pub(super) fn apply_requested_access_lists_to_records(
     ctx: &Context,
     label_lists: &AccessLists,
     requests: &[AttachRequest],
@@ -27,7 +27,7 @@ pub(super) fn apply_to_attachments(
         let request = requests.iter().find(|request| request.at_start == record.at_start);
         let mut setters = record.guard_setters.clone();
         let lists = match request {
-            Some(request) => merge_with_lists_of_others(request, &record, &mut setters),
+            Some(request) => merge_requested_and_user_access_lists(request, &record, &mut setters),
             None => label_lists.clone().with_defaults(record.own_access_lists()),
         };
         if lists != record.own_access_lists() {
@@ -40,15 +40,15 @@ pub(super) fn apply_to_attachments(
 
 /// Returns the lists of a link that the container requests: the requested ones, and in the other
 /// directions those that a command or a file has set.
-fn merge_with_lists_of_others(
+fn merge_requested_and_user_access_lists(
     request: &AttachRequest,
     record: &AttachmentRecord,
     setters: &mut GuardSetters,
 ) -> AccessLists {
-    let named = request.access_lists().without_image_lists();
+    let named = request.access_lists().without_lists_from_image_labels();
     let mut keeps = |guard: Guard, is_named: bool, is_same: bool| {
         if is_named {
-            setters.note_named(guard, &GuardSetter::Engine, !is_same);
+            setters.record_who_set_guard(guard, &GuardSetter::Engine, !is_same);
         }
         setters.get(guard).is_some_and(|setter| *setter != GuardSetter::Engine)
     };
@@ -77,7 +77,7 @@ pub(super) fn check_enforceable(
     };
     // Lists that come with the image are not the user's doing, and must not keep the container from
     // starting.
-    if label_lists.without_image_lists().is_empty() {
+    if label_lists.without_lists_from_image_labels().is_empty() {
         return Ok(());
     }
 
@@ -106,18 +106,18 @@ pub(super) fn check_enforceable(
 
 #[cfg(test)]
 mod tests {
-    use super::{Guard, GuardSetter, GuardSetters, merge_with_lists_of_others};
+    use super::{Guard, GuardSetter, GuardSetters, merge_requested_and_user_access_lists};
     use crate::attach::tests::{draft_record, parse_request};
 
     #[test]
     fn a_start_removes_only_the_lists_that_labels_have_set() {
         let record = draft_record("br0 10.0.0.5/24 --in=none --out=none").unwrap();
         let mut setters = GuardSetters::default();
-        setters.note_named(Guard::In, &GuardSetter::Command, true);
-        setters.note_named(Guard::Out, &GuardSetter::Engine, true);
+        setters.record_who_set_guard(Guard::In, &GuardSetter::Command, true);
+        setters.record_who_set_guard(Guard::Out, &GuardSetter::Engine, true);
 
         let request = parse_request("br0 10.0.0.5/24");
-        let lists = merge_with_lists_of_others(&request, &record, &mut setters);
+        let lists = merge_requested_and_user_access_lists(&request, &record, &mut setters);
         assert_eq!(lists.to_shell_options(), ["--in 'none'"]);
     }
 }

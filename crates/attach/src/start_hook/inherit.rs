@@ -84,7 +84,8 @@ fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &Resolved
     if let (Some(recorded_dir), Some(current_dir)) =
         (&record.described_in, &resolved_target.described_in)
     {
-        return recorded_dir != current_dir && !is_known_to_be_deleted(record, recorded_dir);
+        return recorded_dir != current_dir
+            && !is_container_known_to_be_deleted(record, recorded_dir);
     }
 
     match (&record.engine, &resolved_target.engine) {
@@ -96,7 +97,7 @@ fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &Resolved
     }
 }
 
-fn is_known_to_be_deleted(record: &AttachmentRecord, state_dir: &Path) -> bool {
+fn is_container_known_to_be_deleted(record: &AttachmentRecord, state_dir: &Path) -> bool {
     let id = record.container.as_deref().unwrap_or_default();
     matches!(starting::find_container_on_disk(state_dir, id), Ok(None))
 }
@@ -151,8 +152,8 @@ fn copy_record_with_target(record: &AttachmentRecord, target: &Target) -> Result
     renamed.owner.target.clone_from(target);
     // Derive the MAC and the host end's name from the new container name: another container may
     // take the old name, and with it the old MAC and host end name.
-    if record.mac == names::derive_target_mac(&record.owner) {
-        renamed.mac = names::derive_target_mac(&renamed.owner);
+    if record.mac == names::derive_container_side_mac(&record.owner) {
+        renamed.mac = names::derive_container_side_mac(&renamed.owner);
     }
     let cookie = record.netns_cookie;
     if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {
@@ -169,13 +170,13 @@ pub(super) fn return_records_to_old_container(
 ) -> Result<()> {
     let registry = ctx.registry()?;
     for record in inherited {
-        return_record(ctx, &registry, record)?;
+        return_record_to_old_container(ctx, &registry, record)?;
     }
     Ok(())
 }
 
 /// Gives one record back, and recreates the old container's link if this start has disturbed it.
-fn return_record(
+fn return_record_to_old_container(
     ctx: &Context,
     registry: &Registry<'_>,
     inherited: &InheritedRecord,
@@ -197,7 +198,7 @@ fn return_record(
         Some(stored) => registry.update_attachment(stored, &restored)?,
         // The record was removed because the new container did not request it.
         None => {
-            let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
+            let ips: Vec<_> = restored.addresses_of_both_link_ends().map(|ip| ip.ip()).collect();
             registry.reserve_attachment(&restored, None, &ips)?.into_result()?;
         }
     }

@@ -14,7 +14,7 @@ mod inherit;
 
 use crate::access::labels;
 use crate::attach::compare::{find_matching_attachment, link_satisfies_request};
-use crate::attach::{self, AttachChangeKind, AttachOutcome, ChangeMode};
+use crate::attach::{self, AttachChangeKind, AttachOutcome, AttachmentChangeMode};
 use crate::change::remove;
 use crate::check;
 use netpipe_base::{Error, Result};
@@ -41,13 +41,18 @@ pub fn attach_starting_container(
         let resolved_target = ctx.resolve_target(target, None)?;
         let _lock = ctx.lock_target(&resolved_target.target)?;
         let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
-        complete_access_lists(&mut requests, &label_lists);
-        reject_new_during_outage(ctx, &resolved_target, &requests)?;
+        fill_unset_access_lists_from_labels(&mut requests, &label_lists);
+        reject_new_attachments_during_outage(ctx, &resolved_target, &requests)?;
 
         let mut inherited = Vec::new();
-        let outcomes =
-            take_over_and_attach(ctx, &resolved_target, requests, &label_lists, &mut inherited)
-                .inspect_err(|_| give_records_back_or_warn(ctx, &inherited))?;
+        let outcomes = take_over_old_records_and_attach(
+            ctx,
+            &resolved_target,
+            requests,
+            &label_lists,
+            &mut inherited,
+        )
+        .inspect_err(|_| return_records_to_old_owner_or_warn(ctx, &inherited))?;
 
         if let Err(error) = restore_missing_attachments(ctx, &resolved_target) {
             ctx.warn(format!("cannot check the manually attached links: {error}"));
@@ -56,7 +61,7 @@ pub fn attach_starting_container(
     })
 }
 
-fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLists) {
+fn fill_unset_access_lists_from_labels(requests: &mut [AttachRequest], label_lists: &AccessLists) {
     for request in requests {
         let lists = request.config.access_lists().with_defaults(label_lists.clone());
         request.inbound = lists.inbound;
@@ -64,7 +69,7 @@ fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLis
     }
 }
 
-fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecord]) {
+fn return_records_to_old_owner_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecord]) {
     if let Err(error) = inherit::return_records_to_old_container(ctx, inherited) {
         ctx.warn(format!("the previous container of this name has no links: {error}"));
     }
@@ -74,7 +79,7 @@ fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecor
 ///
 /// Records that are taken over from an earlier container are added to `inherited`, so that the
 /// caller can give them back after a failure.
-fn take_over_and_attach(
+fn take_over_old_records_and_attach(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     requests: Vec<AttachRequest>,
@@ -86,8 +91,12 @@ fn take_over_and_attach(
         inherit::take_over_same_name_attachments(ctx, resolved_target, has_requests, inherited)?;
     let kept_records =
         remove_no_longer_requested_links(ctx, resolved_target, &requests, all_records)?;
-    let updated_records =
-        access_lists::apply_to_attachments(ctx, label_lists, &requests, kept_records)?;
+    let updated_records = access_lists::apply_requested_access_lists_to_records(
+        ctx,
+        label_lists,
+        &requests,
+        kept_records,
+    )?;
 
     // Without a link from this hook, something else must enforce the lists in the labels.
     let gets_link = has_requests || !updated_records.is_empty();
@@ -99,7 +108,7 @@ fn take_over_and_attach(
 
 /// Rejects requests that have no record yet while a shared store is unreachable. This runs before
 /// any change, so that the container's records are intact at its next start.
-fn reject_new_during_outage(
+fn reject_new_attachments_during_outage(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     requests: &[AttachRequest],
@@ -126,14 +135,14 @@ fn remove_no_longer_requested_links(
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     let (obsolete, kept): (Vec<_>, Vec<_>) =
-        records.into_iter().partition(|record| is_obsolete(record, requests));
+        records.into_iter().partition(|record| is_start_attachment_obsolete(record, requests));
     for record in obsolete {
         remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &record)?;
     }
     Ok(kept)
 }
 
-fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
+fn is_start_attachment_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
     if record.at_start.is_none() {
         return false;
     }
@@ -198,7 +207,7 @@ fn attach_or_recreate_if_changed(
     };
 
     request.ifname = Some(changed_record.owner.ifname.clone());
-    attach::change_attachment(ctx, &request, ChangeMode::Exact, None)
+    attach::change_attachment(ctx, &request, AttachmentChangeMode::Exact, None)
 }
 
 fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> bool {
@@ -206,7 +215,7 @@ fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> b
     let lacks_auto_address = request.wants_auto_address() && !record.auto;
     let lacks_static_address = request
         .static_ips_of_both_ends()
-        .any(|ip| record.all_addresses().all(|address| address.ip() != ip));
+        .any(|ip| record.addresses_of_both_link_ends().all(|address| address.ip() != ip));
 
     lacks_auto_address
         || lacks_static_address

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{StrayLink, find_in_host_and_netns, open_tenant_router};
+use super::{StrayLink, find_stray_links_on_host_and_one_netns, open_tenant_router};
 use crate::attach::managed_network;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
@@ -30,7 +30,7 @@ impl StrayLink {
         let boot_id = ctx.boot_id()?;
         let journal_record = ctx
             .records
-            .journal_records()
+            .read_records_from_journal()
             .into_iter()
             .filter(|(key, _)| keys::parse_attachment_id(key).is_some())
             .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok())
@@ -43,7 +43,7 @@ impl StrayLink {
         let _locks = ctx.lock_target_and_peer(&record)?;
         // The link was found before the locks were taken, and another command may have recorded or
         // removed it since.
-        let current_strays = find_in_host_and_netns(ctx, self.cookie)?;
+        let current_strays = find_stray_links_on_host_and_one_netns(ctx, self.cookie)?;
         if current_strays.iter().any(|stray| stray.mark == self.mark) {
             ctx.registry()?.adopt_attachment(&record)?;
             // Publish the record's ports again: a repair withdraws ports that have no record.
@@ -329,7 +329,8 @@ fn infer_network(
     addresses: &[IpNetwork],
 ) -> Result<NetworkName> {
     let registry = ctx.registry()?;
-    let default_network = NetworkName::default_for_link(&attach_point.link, attach_point.vlan);
+    let default_network =
+        NetworkName::default_network_name_for_link(&attach_point.link, attach_point.vlan);
     let Some(ip) = addresses.first().map(IpNetwork::ip) else {
         return Ok(default_network);
     };

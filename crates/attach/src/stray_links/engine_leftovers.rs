@@ -41,7 +41,8 @@ pub fn is_address_in_use(
     let container_addresses = read_in_each_netns(&paths, |netlink| {
         let mut addresses = addr::list(netlink).ok()?.into_iter();
         addresses.find(|address| {
-            address.ip.ip() == ip && may_reach_gateway(netlink, address.link, &gateway_netns)
+            address.ip.ip() == ip
+                && is_nic_or_leads_to_gateway_netns(netlink, address.link, &gateway_netns)
         })
     });
     let host_addresses = links::list_non_tenant_addresses(&mut ctx.open_host_netlink()?)?;
@@ -51,7 +52,11 @@ pub fn is_address_in_use(
 
 /// Returns whether the link with this index is a real NIC, or has its peer or parent in
 /// `gateway_netns`.
-fn may_reach_gateway(netlink: &mut NetlinkSocket, index: u32, gateway_netns: &Netns) -> bool {
+fn is_nic_or_leads_to_gateway_netns(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+    gateway_netns: &Netns,
+) -> bool {
     let Ok(Some(link)) = link::get_by_index(netlink, index) else {
         return false;
     };

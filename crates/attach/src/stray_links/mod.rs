@@ -49,15 +49,21 @@ pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
     find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
 }
 
-pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
-    find_in_namespaces(ctx, cookie.and_then(|cookie| ctx.find_netns_path(cookie)).as_slice())
+pub fn find_stray_links_on_host_and_one_netns(
+    ctx: &Context,
+    cookie: Option<u64>,
+) -> Result<Vec<StrayLink>> {
+    find_in_namespaces(
+        ctx,
+        cookie.and_then(|cookie| ctx.find_netns_path_by_cookie(cookie)).as_slice(),
+    )
 }
 
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
     // Start with all marked links, and read the records only if there are any.
     let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
     if !strays.is_empty() {
-        strays = keep_links_without_record(ctx, strays)?;
+        strays = filter_links_without_record(ctx, strays)?;
     }
 
     if !strays.is_empty() {
@@ -114,7 +120,7 @@ fn parse_marked_link(
     cookie: Option<u64>,
 ) -> Option<StrayLink> {
     let mark = link.alias.clone()?;
-    if tunnel::is_tunnel_mark(&mark) {
+    if tunnel::is_tunnel_owner_mark(&mark) {
         return None;
     }
     let owner_path = mark.strip_prefix(mark_prefix)?;
@@ -147,7 +153,7 @@ fn parse_owner(
     Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
 }
 
-fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
+fn filter_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let list = ctx.registry()?.attachments()?;
     let mut recorded = RecordedLinks::default();
     recorded
@@ -157,7 +163,7 @@ fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result
     // replacing.
     for record in &list.records {
         recorded.add(record);
-        if let Some(peer) = record.peer_view() {
+        if let Some(peer) = record.attachment_seen_from_veth_peer() {
             recorded.add(&peer);
         }
         if let Some(replaced) = &record.replaces {

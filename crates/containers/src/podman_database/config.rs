@@ -127,7 +127,7 @@ pub(super) fn parse_own_and_netns_sharer_configs(
     let mut configs = Vec::new();
     for key in ["id", "netNsCtr"] {
         for (offset, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
-            if let Some(config) = parse_document_around(text, offset)
+            if let Some(config) = parse_config_json_around_offset(text, offset)
                 && config.has_known_format()
             {
                 configs.push(config);
@@ -139,7 +139,7 @@ pub(super) fn parse_own_and_netns_sharer_configs(
 
 /// Parses the document that contains the position `offset`, ignoring the text after its end. If no
 /// document starts before `offset`, tries to parse from there, which fails.
-fn parse_document_around(text: &str, offset: usize) -> Option<PodmanContainerConfig> {
+fn parse_config_json_around_offset(text: &str, offset: usize) -> Option<PodmanContainerConfig> {
     let begin = text[..offset].rfind(CONFIG_JSON_PREFIX).unwrap_or(offset);
     let mut documents =
         serde_json::Deserializer::from_str(&text[begin..]).into_iter::<PodmanContainerConfig>();

@@ -23,8 +23,8 @@ use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPointKind, DISCOVERY_LABEL, IN_LABEL, OUT_LABEL, SERVICE_LABEL,
-    is_access_list_label, is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label,
-    remove_unsupported_and_warn, strip_image_labels,
+    is_access_list_label, is_label_distrusted_if_set_by_image, is_marked_as_image_label,
+    is_netpipe_label, remove_unsupported_labels_with_warning, strip_image_labels,
 };
 use netpipe_sys::{procfile, syslog};
 
@@ -72,7 +72,7 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         Some(podman) => find_storage_roots(podman),
         // No caller is named like Podman, but the executable may have been renamed. Let the
         // database decide.
-        None => find_roots_mentioning(id, &callers)?,
+        None => find_storage_roots_having_container(id, &callers)?,
     };
     Some(read_container_labels_and_dns(roots, id, warn))
 }
@@ -86,7 +86,7 @@ fn is_podman_executable(pid: u32) -> bool {
 
 /// Returns the storage directories that `callers` would have if they were Podman, provided that a
 /// database there has the container `id`.
-fn find_roots_mentioning(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
+fn find_storage_roots_having_container(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
     if !is_full_container_id(id) {
         return None;
     }
@@ -121,7 +121,7 @@ pub(super) fn read_container_labels_and_dns(
     }
 
     let Some(config) = &search.config else {
-        if search.may_hide_labels() {
+        if search.may_have_unread_netpipe_labels() {
             let error = Error::failed("cannot read the container's labels in Podman's database");
             return Err(error.with_hint(
                 "try again; if this persists, netpipe does not know this version of Podman",
@@ -130,7 +130,7 @@ pub(super) fn read_container_labels_and_dns(
         return Ok(Container::placeholder_for_unreadable(id));
     };
 
-    let labels = search.resolve_labels(config, &warn_about_container)?;
+    let labels = search.resolve_own_and_inherited_labels(config, &warn_about_container)?;
     let mut container = config_to_container(config, labels);
     if container.has_volume {
         container.described_in = find_containers_dir(&search.roots, id);
@@ -175,7 +175,7 @@ impl ContainerSearch {
         for delay_ms in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(delay_ms));
             search.search_all_databases(id);
-            if search.config.is_some() || !search.may_hide_labels() {
+            if search.config.is_some() || !search.may_have_unread_netpipe_labels() {
                 break;
             }
         }
@@ -190,30 +190,30 @@ impl ContainerSearch {
 
     /// Returns whether the container might have an access list or service label, although its
     /// configuration was not found.
-    fn may_hide_labels(&self) -> bool {
+    fn may_have_unread_netpipe_labels(&self) -> bool {
         self.has_labels && !self.is_build_step
     }
 
     /// Returns the labels that apply to the container: its own, and those that it inherits if it is
     /// a Compose hook.
-    fn resolve_labels(
+    fn resolve_own_and_inherited_labels(
         &self,
         config: &PodmanContainerConfig,
         warn: &dyn Fn(&str),
     ) -> Result<EngineLabels> {
-        let own_labels = self.effective_labels(config, warn)?;
+        let own_labels = self.read_labels_not_set_by_image(config, warn)?;
         self.reject_pod_member_access_lists(config, &own_labels)?;
 
         // `own_labels` already include the annotations, so the second argument is empty.
         let mut labels = EngineLabels::from_container_labels(own_labels, PodmanLabels::new());
-        if let Some(service_labels) = self.read_hook_service_labels(config)? {
+        if let Some(service_labels) = self.read_labels_of_compose_hook_service(config)? {
             labels.inherit_hook_service_labels(&service_labels);
         }
         Ok(labels)
     }
 
     /// If the container is a Compose `pre_start` hook, returns the labels of its service's container.
-    fn read_hook_service_labels(
+    fn read_labels_of_compose_hook_service(
         &self,
         config: &PodmanContainerConfig,
     ) -> Result<Option<EngineLabels>> {
@@ -224,7 +224,9 @@ impl ContainerSearch {
             PodmanLabels::new(),
         );
         let volumes_from = config.list_volumes_from_containers();
-        let Some(service_id) = labels_with_image.find_hook_service_container(&volumes_from)? else {
+        let Some(service_id) =
+            labels_with_image.find_service_container_of_compose_hook(&volumes_from)?
+        else {
             return Ok(None);
         };
         let Some(service_config) = Self::search_with_retries(self.roots.clone(), service_id).config
@@ -232,7 +234,7 @@ impl ContainerSearch {
             return Ok(None);
         };
 
-        let labels = self.effective_labels(&service_config, &ignore_warning)?;
+        let labels = self.read_labels_not_set_by_image(&service_config, &ignore_warning)?;
         Ok(Some(EngineLabels::from_container_labels(labels, PodmanLabels::new())))
     }
 
@@ -264,7 +266,7 @@ impl ContainerSearch {
 
         for row in &rows {
             let text = String::from_utf8_lossy(row);
-            self.note_mentions(&text, id);
+            self.record_id_and_label_text_matches(&text, id);
             for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
                     self.config = Some(config);
@@ -278,7 +280,7 @@ impl ContainerSearch {
     }
 
     /// Searches a row as plain text, which works even if its format is unknown.
-    fn note_mentions(&mut self, text: &str, id: &str) {
+    fn record_id_and_label_text_matches(&mut self, text: &str, id: &str) {
         self.is_mentioned |= text.contains(id);
         self.has_labels |=
             [IN_LABEL, OUT_LABEL, SERVICE_LABEL].iter().any(|label| text.contains(label));
@@ -294,7 +296,7 @@ impl ContainerSearch {
         let is_member =
             |sharer: &&PodmanContainerConfig| config.is_infra && sharer.pod == config.pod;
         for member in self.netns_sharers.iter().filter(is_member) {
-            let member_labels = self.effective_labels(member, &ignore_warning)?;
+            let member_labels = self.read_labels_not_set_by_image(member, &ignore_warning)?;
             // An access list conflicts if the user gave it to the member, rather than the member's
             // image, and the pod does not have the same list.
             let is_conflicting_list = |(name, list): &(&String, &String)| {
@@ -316,29 +318,29 @@ impl ContainerSearch {
     }
 
     /// Returns the container's labels and annotations, after `strip_image_labels` has dealt with
-    /// those that its image must not set. Unlike `resolve_labels`, ignores pods and Compose hooks.
+    /// those that its image must not set. Unlike `resolve_own_and_inherited_labels`, ignores pods and Compose hooks.
     ///
     /// If the image is needed but cannot be read, warns and returns no labels. Fails instead if a
     /// label is essential, such as an access list.
-    fn effective_labels(
+    fn read_labels_not_set_by_image(
         &self,
         config: &PodmanContainerConfig,
         warn: &dyn Fn(&str),
     ) -> Result<PodmanLabels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Podman, warn);
+        remove_unsupported_labels_with_warning(&mut labels, AttachEntryPointKind::Podman, warn);
         annotations.retain(|name, _| is_netpipe_label(name));
         // Do not warn about unsupported annotations, because the OCI hook validates them.
-        remove_unsupported_and_warn(
+        remove_unsupported_labels_with_warning(
             &mut annotations,
             AttachEntryPointKind::Podman,
             &ignore_warning,
         );
 
         let names = || labels.keys().chain(annotations.keys());
-        let has_distrusted_label = names().any(|name| is_distrusted_from_image(name));
-        let has_essential_label = names().any(|name| is_essential_label(name));
+        let has_distrusted_label = names().any(|name| is_label_distrusted_if_set_by_image(name));
+        let has_essential_label = names().any(|name| is_access_service_or_discovery_label(name));
         // A `--rootfs` container has no image.
         let must_check_image = has_distrusted_label && !config.image.is_empty();
 
@@ -353,8 +355,8 @@ impl ContainerSearch {
                     return Ok(PodmanLabels::new());
                 }
             };
-            strip_entries_of_image(&mut labels, &image_files, "/config/Labels");
-            strip_entries_of_image(&mut annotations, &image_files, "/annotations");
+            strip_labels_or_annotations_of_image(&mut labels, &image_files, "/config/Labels");
+            strip_labels_or_annotations_of_image(&mut annotations, &image_files, "/annotations");
         }
 
         labels.append(&mut annotations);
@@ -389,13 +391,17 @@ impl ContainerSearch {
 }
 
 /// Returns whether a container must not start without this label taking effect.
-fn is_essential_label(name: &str) -> bool {
+fn is_access_service_or_discovery_label(name: &str) -> bool {
     is_access_list_label(name) || name == SERVICE_LABEL || name == DISCOVERY_LABEL
 }
 
 /// Applies `strip_image_labels` to the labels or annotations in `entries`. An entry counts as the
 /// image's if one of `image_files` has the same name and value in the object at `json_pointer`.
-fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
+fn strip_labels_or_annotations_of_image(
+    entries: &mut PodmanLabels,
+    image_files: &[Value],
+    json_pointer: &str,
+) {
     strip_image_labels(entries, |name, label_value| {
         let mut image_values =
             image_files.iter().filter_map(|file| file.pointer(json_pointer)?.get(name));
@@ -414,7 +420,7 @@ fn find_parent_pid(pid: u32) -> Option<u32> {
 /// configuration can put the storage anywhere.
 fn find_storage_roots(podman: u32) -> Vec<PathBuf> {
     let mut roots = Vec::from_iter(find_open_database_dir(podman));
-    roots.push(read_root_option(podman).unwrap_or_else(read_default_storage_root));
+    roots.push(read_storage_root_from_cmdline(podman).unwrap_or_else(read_default_storage_root));
     roots.dedup();
     roots
 }
@@ -428,7 +434,7 @@ fn find_open_database_dir(podman: u32) -> Option<PathBuf> {
         .find_map(|path| Some(path.parent()?.to_owned()))
 }
 
-fn read_root_option(podman: u32) -> Option<PathBuf> {
+fn read_storage_root_from_cmdline(podman: u32) -> Option<PathBuf> {
     let cmdline = fs::read(format!("/proc/{podman}/cmdline")).ok()?;
     // The arguments are separated by NUL bytes. Rewrite `--root=<DIR>` as `--root <DIR>`, so that
     // one search handles both forms.

@@ -76,13 +76,18 @@ impl<'d> SqliteReader<'d> {
 
         let (header_bytes, _) = read_varint(local_payload)?;
         let mut values = local_payload.get(header_bytes..)?.to_vec();
-        self.append_overflow(&mut values, length - header_bytes, overflow_link)?;
+        self.append_overflow_page_bytes(&mut values, length - header_bytes, overflow_link)?;
         Some(values)
     }
 
     /// Follows a chain of overflow pages until `values` has `total_bytes`. `link` starts with the
     /// number of the first page, and each page with the number of the next.
-    fn append_overflow(&self, values: &mut Vec<u8>, total_bytes: usize, link: &[u8]) -> Option<()> {
+    fn append_overflow_page_bytes(
+        &self,
+        values: &mut Vec<u8>,
+        total_bytes: usize,
+        link: &[u8],
+    ) -> Option<()> {
         let mut link = link;
         while values.len() < total_bytes {
             let page_number = read_big_endian(link.get(..PAGE_NUMBER_BYTES)?);

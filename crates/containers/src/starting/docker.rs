@@ -18,7 +18,9 @@ use crate::health::OnDiskHealthcheckConfig;
 use crate::labels::EngineLabels;
 use crate::network_settings::{ContainerNetworkSettings, parse_dns_server_addresses};
 use netpipe_base::{Error, Result, ResultExt};
-use netpipe_spec::labels::{is_distrusted_from_image, is_netpipe_label, strip_image_labels};
+use netpipe_spec::labels::{
+    is_label_distrusted_if_set_by_image, is_netpipe_label, strip_image_labels,
+};
 
 const CONFIG_V2_FILE: &str = "config.v2.json";
 
@@ -33,12 +35,12 @@ pub(super) fn read_starting_container(
 ) -> Result<StartingContainer> {
     let config_file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
     let containers_dir = directory.parent().unwrap_or(directory);
-    let labels = labels_without_image(&config_file, containers_dir, &state.bundle)?;
+    let labels = read_labels_minus_image_labels(&config_file, containers_dir, &state.bundle)?;
     // Annotations can be trusted: they come only from `docker run --annotation`, never from the
     // image.
     let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
     inherit_labels_for_pre_start_container(&mut labels, directory, |service_dir| {
-        labels_without_image(
+        read_labels_minus_image_labels(
             &read_json(&service_dir.join(CONFIG_V2_FILE))?,
             containers_dir,
             &state.bundle,
@@ -57,10 +59,11 @@ pub(super) fn read_starting_container(
                 .healthcheck
                 .and_then(|healthcheck| healthcheck.initial_health()),
             networks: config_file.network_settings.interface_count(),
-            is_on_default_bridge: config_file.network_settings.has_default_bridge(),
+            is_on_default_bridge: config_file.network_settings.is_on_default_bridge_network(),
             dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
-            resolv_conf: (oci_config.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
-                .then_some(generated_resolv_conf),
+            resolv_conf: (oci_config.resolv_conf_mount_source_path()
+                == Some(generated_resolv_conf.as_path()))
+            .then_some(generated_resolv_conf),
             ..Container::new(config_file.id, &config_file.name, state.pid.into())
         },
         devices: Vec::new(),
@@ -132,13 +135,13 @@ fn read_container_from_config_v2(file: &Path) -> Result<Container> {
 /// Returns the container's labels, after `strip_image_labels` has dealt with those that its image
 /// must not set. If the image cannot be read, fails for a container with a netpipe label, and
 /// otherwise drops every label that an image must not set.
-fn labels_without_image(
+fn read_labels_minus_image_labels(
     config_file: &ConfigV2File,
     containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
     let mut labels = config_file.config.labels.clone().unwrap_or_default();
-    if !labels.keys().any(|name| is_distrusted_from_image(name)) {
+    if !labels.keys().any(|name| is_label_distrusted_if_set_by_image(name)) {
         return Ok(labels);
     }
 
@@ -158,7 +161,7 @@ fn labels_without_image(
         }
         // The image cannot be read, but no label is meant for netpipe. Dropping every distrusted
         // label is then enough.
-        Err(_) => labels.retain(|name, _| !is_distrusted_from_image(name)),
+        Err(_) => labels.retain(|name, _| !is_label_distrusted_if_set_by_image(name)),
     }
     Ok(labels)
 }
@@ -260,7 +263,7 @@ fn inherit_labels_for_pre_start_container(
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
 ) -> Result<()> {
     let volumes_from = read_hostconfig_json(directory).volumes_from.unwrap_or_default();
-    let Some(service_id) = labels.find_hook_service_container(&volumes_from)? else {
+    let Some(service_id) = labels.find_service_container_of_compose_hook(&volumes_from)? else {
         return Ok(());
     };
 
@@ -285,12 +288,12 @@ pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<Engine
 
     entries
         .map(|entry| entry.path())
-        .filter(|directory| may_be_connecting(directory))
-        .map(|directory| read_merged_labels(&directory))
+        .filter(|directory| may_docker_be_connecting_container(directory))
+        .map(|directory| read_labels_including_inherited(&directory))
         .collect()
 }
 
-fn may_be_connecting(directory: &Path) -> bool {
+fn may_docker_be_connecting_container(directory: &Path) -> bool {
     const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
 
     let modified_at = |name| fs::metadata(directory.join(name)).ok()?.modified().ok();
@@ -315,7 +318,7 @@ fn may_be_connecting(directory: &Path) -> bool {
 }
 
 /// Reads the labels of the container in `directory`, including labels inherited from its image.
-fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
+fn read_labels_including_inherited(directory: &Path) -> Result<EngineLabels> {
     let read_labels = |directory: &Path| {
         let file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
         Ok(file.config.labels.unwrap_or_default())
@@ -369,7 +372,7 @@ fn read_and_cache_image_labels(
         None => read_json(&find_docker_image_file(containers_dir, &config_file.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
-    labels.retain(|name, _| is_distrusted_from_image(name));
+    labels.retain(|name, _| is_label_distrusted_if_set_by_image(name));
 
     // Ignore write errors: a missing or partial cache file is rewritten at the next start.
     if let Ok(text) = serde_json::to_vec(&labels) {

@@ -126,13 +126,13 @@ impl StartingContainer {
             .hooks
             .create_runtime
             .into_iter()
-            .filter_map(|hook| network_in_hook_args(&hook))
+            .filter_map(|hook| parse_network_name_from_oci_hook(&hook))
             .collect();
         Ok(starting)
     }
 
     /// Recounts a Podman container's networks from its interfaces, ignoring the `excluded` names.
-    pub fn recount_networks_excluding(&mut self, excluded: &[&str]) {
+    pub fn update_network_count_from_interfaces(&mut self, excluded: &[&str]) {
         if let Some(pid) = self.container.pid {
             self.container.networks = podman::count_interfaces_excluding(pid, excluded);
         }
@@ -261,7 +261,7 @@ impl OciConfig {
             .any(|namespace| namespace.kind == "network" && !namespace.path.is_empty())
     }
 
-    fn resolv_conf_source(&self) -> Option<&Path> {
+    fn resolv_conf_mount_source_path(&self) -> Option<&Path> {
         // Search from the end, because a later mount at the same path covers an earlier one.
         self.mounts
             .iter()
@@ -414,7 +414,7 @@ pub const CALLED_BY_ENGINES_HINT: &str = "this command is for container engines:
 
 /// Returns the network named in one of netpipe's OCI hooks, which `netpipe setup` writes as
 /// `netpipe hook NETWORK OPTION…`.
-fn network_in_hook_args(hook: &OciHook) -> Option<String> {
+fn parse_network_name_from_oci_hook(hook: &OciHook) -> Option<String> {
     let [program, subcommand, network, ..] = hook.args.as_slice() else {
         return None;
     };

@@ -21,7 +21,7 @@ impl NetworkAliases {
         self.networks.keys().filter(|name| is_user_defined_network(name)).count()
     }
 
-    pub fn has_only_network(&self, name: &str) -> bool {
+    pub fn is_only_in_named_network(&self, name: &str) -> bool {
         self.networks.len() == 1 && self.networks.contains_key(name)
     }
 
@@ -38,7 +38,7 @@ impl NetworkAliases {
         query_name: impl FnOnce() -> Option<String>,
     ) -> &[String] {
         self.find_endpoint_by_network_id(id)
-            .or_else(|| self.find_unconnected_endpoint(likely_name, query_name))
+            .or_else(|| self.find_endpoint_lacking_network_id(likely_name, query_name))
             .and_then(|settings| settings.aliases.as_deref())
             .unwrap_or_default()
     }
@@ -53,7 +53,7 @@ impl NetworkAliases {
     /// Finds a network's endpoint among the container's endpoints that have no network id yet.
     /// Docker stores the id only after first connecting the container. If there are several such
     /// endpoints, picks by the network's name.
-    fn find_unconnected_endpoint(
+    fn find_endpoint_lacking_network_id(
         &self,
         likely_name: Option<&str>,
         query_name: impl FnOnce() -> Option<String>,

@@ -19,8 +19,8 @@ use serde::Deserialize;
 
 use super::network_aliases::NetworkAliases;
 use super::{
-    EngineContainersDir, OciConfig, OciHook, OciState, StartingContainer, network_in_hook_args,
-    read_json,
+    EngineContainersDir, OciConfig, OciHook, OciState, StartingContainer,
+    parse_network_name_from_oci_hook, read_json,
 };
 use crate::container::Container;
 use crate::labels::EngineLabels;
@@ -58,14 +58,14 @@ pub(super) fn read_starting_container(
     // The bundle is `<STORAGE>/<ID>/userdata`, so the storage directory is two levels up.
     let storage = state.bundle.ancestors().nth(2);
     let storage = storage.unwrap_or(&state.bundle).to_owned();
-    let entry = require_storage_entry(&storage, &state.id)?;
+    let entry = require_container_in_storage_list(&storage, &state.id)?;
 
     reject_label_device_without_annotations(state, oci_config, &entry)?;
-    let annotations = annotations_without_image(state, oci_config, &entry, &storage)?;
+    let annotations = read_annotations_not_set_by_image(state, oci_config, &entry, &storage)?;
 
     // Podman passes no labels to a hook, so read them from its database. Otherwise access lists and
     // services would be lost.
-    let roots = candidate_roots(&storage, oci_config);
+    let roots = list_candidate_storage_roots(&storage, oci_config);
     let ignore_warning = |_: &str| ();
     let from_database =
         podman_database::read_container_labels_and_dns(roots, &entry.id, &ignore_warning)?;
@@ -97,7 +97,7 @@ pub(super) fn read_starting_container(
 
 /// Finds the container in Podman's lists, or fails. The error speaks of both engines, because
 /// Docker's files have been searched before.
-fn require_storage_entry(storage: &Path, id: &str) -> Result<ContainerStorageEntry> {
+fn require_container_in_storage_list(storage: &Path, id: &str) -> Result<ContainerStorageEntry> {
     find_container_storage_entry(storage, id)?.ok_or_else(|| {
         let id = escape_and_truncate(id);
         Error::not_found(format!("no engine has a configuration for container `{id}`"))
@@ -133,7 +133,7 @@ fn reject_label_device_without_annotations(
 
 /// Returns the container's annotations without its image's: an image's author must not decide which
 /// links its containers get on this host.
-fn annotations_without_image(
+fn read_annotations_not_set_by_image(
     state: &OciState,
     oci_config: &OciConfig,
     entry: &ContainerStorageEntry,
@@ -152,7 +152,7 @@ fn annotations_without_image(
 
 /// Returns the storage roots that may have Podman's database: the root above `storage`, and the one
 /// above the container's root file system. They differ with `--transient-store`.
-fn candidate_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
+fn list_candidate_storage_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
     let above_storage = storage.parent();
     // The root file system is `<ROOT>/overlay/<LAYER>/merged`, three levels below the root.
     let above_rootfs = oci_config.root.path.ancestors().nth(3);
@@ -166,7 +166,7 @@ fn candidate_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
 /// that specify their links in labels instead of naming a network.
 fn is_hook_of_label_cdi_device(hook: &OciHook) -> bool {
     let is_netpipe = hook.args.first().is_some_and(|name| name == "netpipe");
-    let names_network = network_in_hook_args(hook).is_some();
+    let names_network = parse_network_name_from_oci_hook(hook).is_some();
     // The hook that `netpipe-runc` adds has the same arguments, but also sets an environment.
     let is_from_netpipe_runc = !hook.env.is_empty();
     is_netpipe && !names_network && !is_from_netpipe_runc
@@ -220,7 +220,8 @@ fn read_image_annotations(
 /// Returns the container's resolv.conf, if it is the file that Podman generated.
 pub(super) fn find_resolv_conf(id: &str, oci_config: &OciConfig) -> Option<PathBuf> {
     let generated_path = Path::new(id).join("userdata/resolv.conf");
-    let mounted = oci_config.resolv_conf_source().filter(|path| path.ends_with(generated_path));
+    let mounted =
+        oci_config.resolv_conf_mount_source_path().filter(|path| path.ends_with(generated_path));
     mounted.map(Path::to_owned)
 }
 

@@ -22,7 +22,7 @@ pub fn list_container_and_netns_names(ctx: &Context) -> Vec<String> {
     let attachments = ctx.registry().and_then(|registry| registry.attachments());
     let records = attachments.map_or_else(|_| Vec::new(), |attachments| attachments.records);
     names.extend(records.iter().map(|record| record.owner.target.to_string()));
-    sort_and_dedup(names)
+    into_sorted_unique(names)
 }
 
 pub fn list_trace_endpoints(ctx: &Context) -> Vec<String> {
@@ -36,7 +36,7 @@ pub fn list_services(ctx: &Context) -> Vec<String> {
     let read = || ctx.records.kv().ok()?.get_prefix(&keys::services_ports_and_drains_prefix()).ok();
     let pairs = read().unwrap_or_default().into_iter();
     let names = pairs.filter_map(|pair| keys::parse_tenant_and_service_name(&pair.key));
-    sort_and_dedup(names.map(|(_, name)| name.to_string()).collect())
+    into_sorted_unique(names.map(|(_, name)| name.to_string()).collect())
 }
 
 pub fn list_netns_names_except_routers(ctx: &Context) -> Vec<String> {
@@ -53,12 +53,13 @@ pub fn list_netns_names_except_routers(ctx: &Context) -> Vec<String> {
 
 /// Lists the possible `LINK` arguments: bridges, other interfaces, and networks.
 pub fn list_attachable_links(ctx: &Context) -> Vec<String> {
-    let mut names = sort_and_dedup([list_bridges(ctx), list_host_interfaces(ctx)].concat());
+    let mut names =
+        into_sorted_unique([list_bridges(ctx), list_non_bridge_non_netpipe_links(ctx)].concat());
     names.extend(list_networks(ctx).iter().map(|name| format!("net:{name}")));
     names
 }
 
-pub fn list_host_interfaces(ctx: &Context) -> Vec<String> {
+pub fn list_non_bridge_non_netpipe_links(ctx: &Context) -> Vec<String> {
     list_matching_link_names(ctx, |link| {
         !link.is_loopback() && !link.is_bridge() && !links::has_owner_mark(link)
     })
@@ -71,22 +72,22 @@ pub fn list_bridges(ctx: &Context) -> Vec<String> {
             ctx.connect_ovsdb().and_then(|mut client| ovsdb::list_bridges(&mut client));
         names.extend(ovs_bridges.into_iter().flatten().map(|bridge| bridge.name));
     }
-    sort_and_dedup(names)
+    into_sorted_unique(names)
 }
 
 pub fn list_tunnels(ctx: &Context) -> Vec<String> {
     let tunnels = ctx.registry().and_then(|registry| registry.tunnels()).unwrap_or_default();
-    sort_and_dedup(tunnels.into_iter().map(|tunnel| tunnel.name.to_string()).collect())
+    into_sorted_unique(tunnels.into_iter().map(|tunnel| tunnel.name.to_string()).collect())
 }
 
 pub fn list_networks(ctx: &Context) -> Vec<String> {
     let networks = ctx.registry().and_then(|registry| registry.networks()).unwrap_or_default();
-    sort_and_dedup(networks.into_iter().map(|(name, _)| name.to_string()).collect())
+    into_sorted_unique(networks.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
 pub fn list_tenants(ctx: &Context) -> Vec<String> {
     let networks = ctx.registry().and_then(|registry| registry.networks()).unwrap_or_default();
-    sort_and_dedup(
+    into_sorted_unique(
         networks
             .into_iter()
             .filter_map(|(_, spec)| spec.tenant)
@@ -99,16 +100,16 @@ pub fn list_tenants(ctx: &Context) -> Vec<String> {
 pub fn list_attached_ifnames(ctx: &Context) -> Vec<String> {
     let attachments = ctx.registry().and_then(|registry| registry.attachments());
     let records = attachments.into_iter().flat_map(|attachments| attachments.records);
-    sort_and_dedup(records.map(|record| record.owner.ifname.to_string()).collect())
+    into_sorted_unique(records.map(|record| record.owner.ifname.to_string()).collect())
 }
 
-pub fn list_hosts(ctx: &Context) -> Vec<String> {
+pub fn list_host_names_in_store(ctx: &Context) -> Vec<String> {
     let hosts = ctx.records.kv().and_then(host::list_host_names);
-    sort_and_dedup(hosts.into_iter().flatten().collect())
+    into_sorted_unique(hosts.into_iter().flatten().collect())
 }
 
 pub fn list_agent_pause_candidates(ctx: &Context) -> Vec<String> {
-    sort_and_dedup(
+    into_sorted_unique(
         [
             list_container_and_netns_names(ctx),
             list_bridges(ctx),
@@ -122,7 +123,7 @@ pub fn list_agent_pause_candidates(ctx: &Context) -> Vec<String> {
 fn list_matching_link_names(ctx: &Context, is_wanted: impl Fn(&Link) -> bool) -> Vec<String> {
     let host_links =
         ctx.open_host_netlink().and_then(|mut host| links::list(&mut host)).unwrap_or_default();
-    sort_and_dedup(
+    into_sorted_unique(
         host_links
             .into_iter()
             .filter(|link| is_wanted(link) && link.name.parse::<IfName>().is_ok())
@@ -131,7 +132,7 @@ fn list_matching_link_names(ctx: &Context, is_wanted: impl Fn(&Link) -> bool) ->
     )
 }
 
-fn sort_and_dedup(mut names: Vec<String>) -> Vec<String> {
+fn into_sorted_unique(mut names: Vec<String>) -> Vec<String> {
     names.sort_unstable();
     names.dedup();
     names

@@ -5,7 +5,7 @@ use super::spelling;
 use crate::{Context, RequestOrigin, links};
 use netpipe_base::{Error, ErrorKind, command};
 use netpipe_containers::{EngineClient, engine_socket};
-use netpipe_spec::{AttachRequest, IfName, LinkSpec, Target, VlanId, has_ovs_prefix};
+use netpipe_spec::{AttachRequest, IfName, LinkSpec, Target, VlanId, name_starts_with_ovs};
 use netpipe_sys::netlink::NetlinkSocket;
 
 // The positions of the arguments in `netpipe attach TARGET LINK`.
@@ -23,7 +23,10 @@ fn format_attach_command(
     if let RequestOrigin::Typed(find_command_line) = ctx.origin
         && let Some(typed) = find_command_line()
     {
-        return typed.format_with_replacements(&[(TARGET_POSITION, target), (LINK_POSITION, link)]);
+        return typed.format_command_with_replaced_args(&[
+            (TARGET_POSITION, target),
+            (LINK_POSITION, link),
+        ]);
     }
     command!("netpipe attach", target, link, ..&request.addresses).into()
 }
@@ -31,7 +34,7 @@ fn format_attach_command(
 /// Returns whether `name` is a link of the host, or the name of a bridge that netpipe would create.
 fn is_host_link_or_new_bridge_name(netlink: &mut NetlinkSocket, name: &IfName) -> bool {
     name.as_str().starts_with("br")
-        || has_ovs_prefix(name)
+        || name_starts_with_ovs(name)
         || links::find(netlink, name).is_ok_and(|link| link.is_some())
 }
 
@@ -98,7 +101,11 @@ fn find_other_engine_with_container(ctx: &Context, name: &str) -> Option<String>
 
 /// Looks for a target called `name`, of the same kind as the request's target: a named namespace,
 /// or else a container.
-fn find_target_named(ctx: &Context, request: &AttachRequest, name: &IfName) -> Option<Target> {
+fn find_same_kind_target_by_name(
+    ctx: &Context,
+    request: &AttachRequest,
+    name: &IfName,
+) -> Option<Target> {
     let other = match &request.target {
         Target::Netns(_) => Target::Netns(name.to_string()),
         _ => Target::Container(name.to_string()),
@@ -135,7 +142,7 @@ pub fn add_missing_link_hint(
     } else if let Some((nic, vlan)) = parse_as_vlan_of_existing_nic(netlink, name) {
         let line = command_with_link(nic.as_str());
         format!("for VLAN {vlan} of `{nic}`: {line} --vlan {vlan}")
-    } else if let Some(other) = find_target_named(ctx, request, name) {
+    } else if let Some(other) = find_same_kind_target_by_name(ctx, request, name) {
         let line = command_with_link(&format!("veth:{other}"));
         format!("for a veth pair to `{other}`: {line}")
     } else {

@@ -21,7 +21,7 @@ impl RecordStore {
         self.check_embedded_store_allowed()?;
         let state_dir = &self.config.state_dir;
         if self.access_mode.is_read_only() {
-            return self.recover_and_wrap_store(
+            return self.republish_lost_writes_and_track_store(
                 Box::new(LocalKv::open_read_only(state_dir)),
                 StoreOpenMode::ReadOnly,
             );
@@ -29,7 +29,7 @@ impl RecordStore {
 
         let kv = LocalKv::open(state_dir)?;
         self.save_host_name();
-        self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite)
+        self.republish_lost_writes_and_track_store(Box::new(kv), StoreOpenMode::ReadWrite)
     }
 
     /// Returns whether a shared store is configured or the embedded store exists, without creating
@@ -66,7 +66,9 @@ impl RecordStore {
         // This read fails at once if the store is locked. Later accesses wait as usual.
         kv.get(b"/").ok()?;
         let kv = kv.with_lock_timeout(DEFAULT_LOCK_TIMEOUT);
-        let kv = self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite).ok()?;
+        let kv = self
+            .republish_lost_writes_and_track_store(Box::new(kv), StoreOpenMode::ReadWrite)
+            .ok()?;
         self.run_pending_migration(&*kv).ok()?;
         Some(kv)
     }
@@ -77,7 +79,7 @@ impl RecordStore {
         if self.is_shared() || self.config.is_embedded {
             return Ok(());
         }
-        reject_if_host_uses_shared_store(&self.config.state_dir)
+        reject_unconfigured_shared_store(&self.config.state_dir)
     }
 
     /// Saves the host's name in the state directory. An unsaved name can be inferred only while the
@@ -95,7 +97,7 @@ impl RecordStore {
 /// Returns the host name that the embedded store's records use, or else the kernel's host name.
 /// Also returns whether the name is certain enough to be saved. The kernel's name may change, but
 /// the records, and the labels on netpipe's kernel objects, keep the first name.
-pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
+pub fn determine_own_host_name(state_dir: &Path) -> Result<(String, bool)> {
     const SAVE: bool = true;
     const DO_NOT_SAVE: bool = false;
 
@@ -123,7 +125,7 @@ pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
 
 /// Fails if the host has used a shared store since it last used the embedded store. Both stores
 /// would have the same ID, so each would treat the other's links as its own orphans.
-fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
+fn reject_unconfigured_shared_store(state_dir: &Path) -> Result<()> {
     let Some((copy, members, host)) = local_copy::open_if_present(state_dir) else {
         return Ok(());
     };

@@ -44,8 +44,8 @@ pub enum HostQueryKind {
 impl HostQueryKind {
     pub fn response_key(self, host: &str) -> Vec<u8> {
         match self {
-            Self::Denied => keys::query_response_key(host),
-            Self::Services => keys::backends_response_key(host),
+            Self::Denied => keys::denied_traffic_response_key(host),
+            Self::Services => keys::backends_query_response_key(host),
             Self::Close => keys::drain_close_response_key(host),
             Self::Health => keys::health_response_key(host),
         }
@@ -116,7 +116,7 @@ fn subscribe_to_responses(
     events
 }
 
-fn is_any_response_due(
+fn is_any_host_response_outstanding(
     hosts: &BTreeSet<String>,
     responses: &BTreeMap<String, Vec<u8>>,
     is_lost: &dyn Fn(&str) -> bool,
@@ -134,10 +134,10 @@ impl RecordStore {
         hosts: &BTreeSet<String>,
         interrupt: &Interrupt,
     ) -> Result<BTreeMap<String, Vec<u8>>> {
-        self.publish_query_and_wait_unless_lost(subject, hosts, interrupt, &|_| false)
+        self.query_hosts_and_await_those_not_lost(subject, hosts, interrupt, &|_| false)
     }
 
-    pub fn publish_query_and_wait_unless_lost(
+    pub fn query_hosts_and_await_those_not_lost(
         &self,
         subject: HostQueryKind,
         hosts: &BTreeSet<String>,
@@ -153,7 +153,8 @@ impl RecordStore {
         };
 
         // Watch the response keys first. The query is sent only once the watch is established.
-        let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
+        let location =
+            remote.to_store_location(keys::host_last_non_record_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
             [KeyRange::from_prefix(keys::all_hosts_marks_and_queries_prefix())],
@@ -165,7 +166,9 @@ impl RecordStore {
         let mut unsent_query = Some(query);
         // The first deadline is for the watch, and the second for the responses.
         let mut deadline = Instant::now() + QUERY_TIMEOUT;
-        while is_any_response_due(hosts, &responses, is_lost) && Instant::now() < deadline {
+        while is_any_host_response_outstanding(hosts, &responses, is_lost)
+            && Instant::now() < deadline
+        {
             interrupt.fail_if_interrupted()?;
             match events.recv_timeout(INTERRUPT_POLL_INTERVAL) {
                 Ok(ResponseWatchEvent::Listening) => {
@@ -194,7 +197,7 @@ impl RecordStore {
         let kv = self.open_unjournaled_store()?;
         let let_store_choose_id = 0;
         let lease = kv.lease_grant(KEY_TTL_SECS, let_store_choose_id)?.id;
-        kv.txn(&Txn::unconditional([Op::put_leased(key, value, lease)]))?;
+        kv.txn(&Txn::unconditional([Op::put_op_with_lease(key, value, lease)]))?;
         Ok(())
     }
 }

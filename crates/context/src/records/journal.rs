@@ -183,7 +183,7 @@ impl CommittedWritesJournal {
 
     /// Reads the journal's first two lines. Returns `None` if the journal is empty or being
     /// rewritten.
-    pub fn read_head(&self) -> Option<JournalHead> {
+    pub fn read_header_lines(&self) -> Option<JournalHead> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
@@ -194,18 +194,18 @@ impl CommittedWritesJournal {
 
     /// Reads the journal's first two lines, waiting for a rewrite to end if necessary. The caller
     /// must not hold the lock.
-    pub fn read_head_blocking(&self) -> Option<JournalHead> {
-        self.read_head()
+    pub fn read_header_lines_waiting_for_rewrite(&self) -> Option<JournalHead> {
+        self.read_header_lines()
             // A rewrite holds the lock, so after a failed read, taking the lock waits for any
             // rewrite to end.
-            .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
+            .or_else(|| self.lock().ok().and_then(|_lock| self.read_header_lines()))
     }
 
     pub fn file_size(&self) -> Result<u64> {
         Ok(self.0.metadata()?.len())
     }
 
-    pub fn write_position(&self, position: Revision) -> Result<()> {
+    pub fn write_last_change_revision(&self, position: Revision) -> Result<()> {
         let digits = format!("{position:0POSITION_DIGITS$}");
         self.0.write_all_at(digits.as_bytes(), 0)
     }
@@ -322,7 +322,8 @@ impl CommittedWritesJournal {
         }
 
         let _lock = self.lock()?;
-        let Some(head) = self.read_head().filter(|head| head.header.is_same_boot_and_store(header))
+        let Some(head) =
+            self.read_header_lines().filter(|head| head.header.is_same_boot_and_store(header))
         else {
             return Ok(());
         };
@@ -335,7 +336,7 @@ impl CommittedWritesJournal {
         if old_file_size > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {
             return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);
         }
-        self.write_position(position)
+        self.write_last_change_revision(position)
     }
 }
 
@@ -362,7 +363,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("below/journal");
         let journal = CommittedWritesJournal::open_or_create(&path).unwrap();
-        assert!(journal.read_head().is_none());
+        assert!(journal.read_header_lines().is_none());
 
         let header = sample_header();
         let pairs = |entries: &[(&str, &str)]| -> KeyValueMap {
@@ -376,7 +377,7 @@ pub(super) mod tests {
         append(4, Op::delete("early"));
         append(6, Op::put("passed", "on"));
         append(5, Op::delete("passed"));
-        assert_eq!(journal.read_head().unwrap().position, 6);
+        assert_eq!(journal.read_header_lines().unwrap().position, 6);
         for revision in 7..600 {
             append(revision, Op::put("gone", "x".repeat(1000)));
         }

@@ -32,7 +32,7 @@ impl JournalSyncedOfflineStore {
     /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
         let mut last_synced = lock_ignoring_poison(&self.last_synced);
-        if let Some(journal_state) = self.read_journal_state()
+        if let Some(journal_state) = self.read_journal_revision_and_length()
             && journal_state != *last_synced
         {
             let (position, _length) = journal_state;
@@ -48,8 +48,8 @@ impl JournalSyncedOfflineStore {
 
     /// Returns the revision of the host's last change and the journal's file length. Returns `None`
     /// if the journal is unreadable, or if the store is known to have lost changes.
-    fn read_journal_state(&self) -> Option<(Revision, u64)> {
-        let head = self.journal.read_head_blocking()?;
+    fn read_journal_revision_and_length(&self) -> Option<(Revision, u64)> {
+        let head = self.journal.read_header_lines_waiting_for_rewrite()?;
         if head.position == CHANGES_LOST_POSITION {
             return None;
         }
@@ -59,18 +59,21 @@ impl JournalSyncedOfflineStore {
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
         // Check first without the copy's lock: a process that sends offline changes to the store
         // holds that lock while it waits for the store.
-        if self.plan_missing_changes(position)?.is_empty() {
+        if self.plan_journal_writes_missing_from_copy(position)?.is_empty() {
             return Ok(());
         }
         // Plan again under the lock, because another process may have changed the copy in the
         // meantime.
         let _lock = lock_local_copy(&self.store.state_dir)?;
-        write_in_batches(&self.store.copy, &self.plan_missing_changes(position)?)
+        write_in_batches(&self.store.copy, &self.plan_journal_writes_missing_from_copy(position)?)
     }
 
     /// Plans the operations that add the journal's changes since the copy's last refresh. Earlier
     /// changes are skipped, because other hosts may have overwritten them.
-    fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
+    fn plan_journal_writes_missing_from_copy(
+        &self,
+        position: Revision,
+    ) -> netpipe_base::Result<Vec<Op>> {
         let copy = &self.store.copy;
         let mut ops = Vec::new();
         // The cursor records the copy's last refresh. Without it, there is no revision from which

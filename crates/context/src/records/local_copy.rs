@@ -123,7 +123,10 @@ impl LocalStoreCopy {
 
     /// Takes the journal's position (the revision of the host's last change) and restore time, for
     /// the next refresh.
-    pub(super) fn with_journal_head(mut self, journal: Option<JournalHead>) -> Self {
+    pub(super) fn with_journal_revision_and_restore_time(
+        mut self,
+        journal: Option<JournalHead>,
+    ) -> Self {
         self.republished_restore_time = journal.as_ref().map(|head| head.header.restored);
         // `CHANGES_LOST_POSITION` is a marker, not a revision. Use 0 then, as without a journal.
         self.source.position = journal
@@ -162,7 +165,7 @@ impl LocalStoreCopy {
     /// Returns the records in the copy. Deletes the copy if it is unreadable (such as one from
     /// another release), or if it belongs to another host or store, where its changes could never
     /// be replayed.
-    fn read_or_delete_if_invalid(&self, copy: &LocalKv) -> Result<Vec<KeyValue>> {
+    fn read_records_or_delete_invalid_copy(&self, copy: &LocalKv) -> Result<Vec<KeyValue>> {
         // A copy that has no cursor yet is valid, because it belongs to no other store.
         let is_valid = read_mirrored_store_cursor(copy)
             .is_ok_and(|cursor| cursor.is_none_or(|cursor| cursor.is_same_store(&self.source)));
@@ -211,17 +214,18 @@ impl LocalStoreCopy {
         let Ok(Some((copy, since))) = self.open() else {
             return Ok(needs_full_refresh);
         };
-        let Some(delta) = self.read_delta(shared, &copy, since, touched)? else {
+        let Some(delta) = self.read_store_changes_since_revision(shared, &copy, since, touched)?
+        else {
             return Ok(needs_full_refresh);
         };
 
         let lock = lock_local_copy(&self.state_dir)?;
-        let cursor = match self.judge_delta(&copy, since, delta.revision) {
+        let cursor = match self.classify_whether_delta_fits_copy(&copy, since, delta.revision) {
             DeltaVerdict::Apply(cursor) => cursor,
             DeltaVerdict::Unusable => return Ok(needs_full_refresh),
             DeltaVerdict::HasOfflineChanges => return Ok(is_done),
             DeltaVerdict::Overtaken => {
-                self.refresh_touched_addresses(&copy, shared, touched)?;
+                self.refresh_changed_ip_reservations(&copy, shared, touched)?;
                 return Ok(is_done);
             }
         };
@@ -234,17 +238,18 @@ impl LocalStoreCopy {
         // If the key counts differ, the copy has missed deletions, so mark it as incomplete. Should
         // the store become unreachable now, those deletions can then be taken from the journal.
         let complete_at = (!mismatched_ranges.is_empty()).then(|| cursor.last_complete_revision());
-        if self.write_changes(&copy, ops, delta.revision, complete_at).is_err() {
+        if self.write_changes_and_cursor_to_copy(&copy, ops, delta.revision, complete_at).is_err() {
             return Ok(needs_full_refresh);
         }
         drop(lock);
 
-        Ok(host_records::find_unsynced_keys(shared, &copy, mismatched_ranges).ok())
+        Ok(host_records::find_keys_only_in_copy_or_only_in_store(shared, &copy, mismatched_ranges)
+            .ok())
     }
 
     /// Reads the store's changes after the revision `since`. Returns `None` if they cannot bring the
     /// copy up to date, for example because the store has been restored from a backup.
-    fn read_delta(
+    fn read_store_changes_since_revision(
         &self,
         shared: &dyn Kv,
         copy: &LocalKv,
@@ -259,7 +264,12 @@ impl LocalStoreCopy {
 
     /// Decides whether the changes from the revision `since` up to `until` still fit the copy, which
     /// another process may have changed meanwhile. The caller must hold the copy's lock.
-    fn judge_delta(&self, copy: &LocalKv, since: Revision, until: Revision) -> DeltaVerdict {
+    fn classify_whether_delta_fits_copy(
+        &self,
+        copy: &LocalKv,
+        since: Revision,
+        until: Revision,
+    ) -> DeltaVerdict {
         let Ok(Some(cursor)) = read_mirrored_store_cursor(copy) else {
             return DeltaVerdict::Unusable;
         };
@@ -290,14 +300,14 @@ impl LocalStoreCopy {
         let (revision, records) =
             host_records::read_records_for_local_copy(shared, &self.source.host, &address_keys)?;
         // After a restore, keep the copy: it has the records that the host must republish.
-        if self.shows_unhandled_restore(&records) {
+        if self.is_republish_due_after_store_restore(&records) {
             return Ok(());
         }
 
         let _lock = lock_local_copy(&self.state_dir)?;
         // `copied` holds the records of the copy that are compared with the store's `records`. Any
         // of them that the store lacks is deleted.
-        let mut copied = self.read_or_delete_if_invalid(&copy)?;
+        let mut copied = self.read_records_or_delete_invalid_copy(&copy)?;
         // Ignore addresses that another process has copied meanwhile, so that they are not deleted.
         copied.retain(|KeyValue { key, .. }| {
             let is_address = keys::parse_network_and_ip(key).is_some();
@@ -313,17 +323,22 @@ impl LocalStoreCopy {
         if cursor_now != cursor_before
             && cursor_now.is_some_and(|cursor| cursor.supersedes(revision))
         {
-            return self.refresh_touched_addresses(&copy, shared, touched);
+            return self.refresh_changed_ip_reservations(&copy, shared, touched);
         }
 
         // A full refresh misses no deletion, so the cursor needs no separate revision for that.
         let complete_at = None;
-        self.write_changes(&copy, diff_to_ops(copied, records), revision, complete_at)
+        self.write_changes_and_cursor_to_copy(
+            &copy,
+            diff_to_ops(copied, records),
+            revision,
+            complete_at,
+        )
     }
 
     /// Returns whether the store's `records` show a restore after which the host has not yet
     /// republished its records.
-    fn shows_unhandled_restore(&self, records: &KeyValueMap) -> bool {
+    fn is_republish_due_after_store_restore(&self, records: &KeyValueMap) -> bool {
         let restored_at =
             restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
         self.republished_restore_time.is_some_and(|time| time != restored_at)
@@ -332,7 +347,7 @@ impl LocalStoreCopy {
     /// Rereads the address reservations that this process changed. Needed if another process has
     /// refreshed the copy to a later revision without knowing of those changes. The caller must
     /// hold the copy's lock.
-    fn refresh_touched_addresses(
+    fn refresh_changed_ip_reservations(
         &self,
         copy: &LocalKv,
         shared: &dyn Kv,
@@ -347,7 +362,7 @@ impl LocalStoreCopy {
         write_in_batches(copy, &Vec::from_iter(ops))
     }
 
-    fn write_changes(
+    fn write_changes_and_cursor_to_copy(
         &self,
         copy: &LocalKv,
         mut ops: Vec<Op>,
@@ -456,7 +471,7 @@ impl LocalCopySnapshot {
     /// Merges the local copy's records over those of the journal, whose last revision is
     /// `position`. The copy adds what the journal lacks: other hosts' changes to networks and
     /// services, and changes made while the journal could not be opened.
-    pub(super) fn merge_over_journal(
+    pub(super) fn merge_copy_over_journal_records(
         mut self,
         mut journal: KeyValueMap,
         position: Revision,
@@ -466,7 +481,7 @@ impl LocalCopySnapshot {
         // addresses, services and unused networks.
         let has_hosts_last_change = self.position >= position;
         if has_hosts_last_change {
-            self.drop_freed_addresses(&mut journal);
+            self.drop_stopped_ips_missing_from_copy(&mut journal);
             drop_services_and_unused_networks(&mut journal);
         }
 
@@ -484,7 +499,7 @@ impl LocalCopySnapshot {
 
     /// Drops the addresses of stopped containers from the journal's records, if the copy lacks them.
     /// Another host may have taken or freed such an address.
-    fn drop_freed_addresses(&self, journal: &mut KeyValueMap) {
+    fn drop_stopped_ips_missing_from_copy(&self, journal: &mut KeyValueMap) {
         let is_stopped = |key: &[u8], value: &[u8]| {
             decode::<AddressRecord>(key, value)
                 .is_ok_and(|record| record.is_for_stopped_container())

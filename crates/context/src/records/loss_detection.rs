@@ -1,5 +1,5 @@
 //! Detects that the store has lost changes made by this host, and *republishes* them, that is,
-//! writes them back, before any other work. Start at `RecordStore::claim_host_and_recover_losses`.
+//! writes them back, before any other work. Start at `RecordStore::claim_host_name_and_republish_lost_writes`.
 //!
 //! The host's *position* is the revision of a marker key that it updates with its changes, or the
 //! embedded store's own revision. It never decreases, so a store whose position is below the
@@ -133,7 +133,7 @@ impl LossDetector {
     /// Reads the journal's head. Returns `None` if the journal is empty, or belongs to another boot
     /// or store.
     fn read_journal_head(&self) -> Option<JournalHead> {
-        let head = self.journal.read_head();
+        let head = self.journal.read_header_lines();
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
     }
 
@@ -142,11 +142,11 @@ impl LossDetector {
         self.header.prefix.is_some()
     }
 
-    fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
+    fn read_host_registration_from_store(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
         if self.is_store_shared() {
             StoredHostRegistration::read(kv, &self.host)
         } else {
-            StoredHostRegistration::read_embedded(kv, &self.host)
+            StoredHostRegistration::read_registration_from_embedded_store(kv, &self.host)
         }
     }
 
@@ -168,9 +168,12 @@ impl LossDetector {
 
     /// Republishes this host's changes if the store has lost any, and starts the journal if there
     /// is none.
-    pub fn detect_and_recover(&self, kv: &dyn Kv) -> Result<()> {
+    pub fn detect_and_republish_lost_writes(&self, kv: &dyn Kv) -> Result<()> {
         let head_before = self.read_journal_head();
-        if self.store_matches_journal(head_before.as_ref(), &self.read_store_position(kv)?) {
+        if self.store_matches_journal(
+            head_before.as_ref(),
+            &self.read_host_registration_from_store(kv)?,
+        ) {
             return Ok(());
         }
         let claim_nothing = || Ok(());
@@ -195,7 +198,7 @@ impl LossDetector {
         claim_host: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let _lock = add_journal_error_context(self.journal.lock())?;
-        let registration = self.read_store_position(kv)?;
+        let registration = self.read_host_registration_from_store(kv)?;
         let head = self.read_journal_head();
         // The store has everything after all, perhaps because another command has recovered the
         // loss while this one waited for the lock.
@@ -211,10 +214,10 @@ impl LossDetector {
                 .as_ref()
                 .is_some_and(|local_copy| local_copy.is_ahead_of_store(&registration));
         let restore = find_unhandled_restore(&registration, head.as_ref(), local_copy.as_ref());
-        let mut local = self.collect_local_records(head, local_copy)?;
+        let mut local = self.merge_journal_and_local_copy_records(head, local_copy)?;
 
         if is_lost || restore.is_some() {
-            migrate::reset_steps(&self.state_dir);
+            migrate::mark_all_migration_steps_pending(&self.state_dir);
         }
         if is_lost {
             self.mark_loss_in_journal(&mut local, restore)?;
@@ -226,7 +229,7 @@ impl LossDetector {
         self.start_new_journal(kv, local, &registration)
     }
 
-    fn collect_local_records(
+    fn merge_journal_and_local_copy_records(
         &self,
         head: Option<JournalHead>,
         local_copy: Option<LocalCopySnapshot>,
@@ -251,7 +254,7 @@ impl LossDetector {
         // known.
         let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
         if let Some(local_copy) = local_copy {
-            pairs = local_copy.merge_over_journal(pairs, head.position);
+            pairs = local_copy.merge_copy_over_journal_records(pairs, head.position);
         }
         let last_position =
             if head.position == CHANGES_LOST_POSITION { UNKNOWN_POSITION } else { head.position };
@@ -266,7 +269,7 @@ impl LossDetector {
         restore: Option<UnhandledRestore>,
     ) -> Result<()> {
         // Another host may have migrated this host's records, which the journal then lacks.
-        migrate::run_steps_on_records(&mut local.pairs)?;
+        migrate::migrate_records_in_memory(&mut local.pairs)?;
         local.header.lost_when = unix_now_secs();
         // Remember the highest revision that the store has lost. Reset it after `fabric restore`,
         // because the new store's revisions are unrelated to the earlier ones.
@@ -319,7 +322,7 @@ impl LossDetector {
         let known_addresses =
             local.pairs.into_keys().filter(|key| keys::parse_network_and_ip(key).is_some());
         let addresses = header.prefix.is_some().then(|| known_addresses.collect());
-        let position = self.read_store_position(kv)?.position;
+        let position = self.read_host_registration_from_store(kv)?.position;
         let pairs = host_republish::read_records_to_republish(kv, &self.host, addresses)?;
         if let Err(error) = self.journal.replace_contents(&header, position, pairs) {
             tracing::info!(%error, "there is no journal");
@@ -333,7 +336,8 @@ impl LossDetector {
             let Some(head) = self.read_journal_head() else {
                 return false;
             };
-            self.read_store_position(kv).is_ok_and(|store| head.store_lacks_changes(&store))
+            self.read_host_registration_from_store(kv)
+                .is_ok_and(|store| head.store_lacks_changes(&store))
         };
         if !store_lacks_changes() {
             return false;
@@ -351,7 +355,8 @@ impl LossDetector {
     fn advance_store_revision(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::revision_bump_key(&self.host);
         loop {
-            let StoredHostRegistration { position, revision, .. } = self.read_store_position(kv)?;
+            let StoredHostRegistration { position, revision, .. } =
+                self.read_host_registration_from_store(kv)?;
             if position >= lost_at || lost_at - revision > MAX_SKIPPED_REVISIONS {
                 return Ok(());
             }
@@ -392,7 +397,8 @@ impl LossDetector {
 
         let mut last_check = lock_ignoring_poison(&self.last_check);
         if last_check.elapsed() > RECHECK_INTERVAL {
-            self.detect_and_recover(kv).map_err(netpipe_store::KvError::from_storage_error)?;
+            self.detect_and_republish_lost_writes(kv)
+                .map_err(netpipe_store::KvError::from_storage_error)?;
             *last_check = Instant::now();
         }
 
@@ -433,7 +439,7 @@ impl RecordStore {
     /// Empties the journal, because its positions are meaningless in the store that the host is
     /// moving to. The moved records are then migrated there.
     pub fn truncate_journal(&self) {
-        migrate::reset_steps(&self.config.state_dir);
+        migrate::mark_all_migration_steps_pending(&self.config.state_dir);
         if let Ok(journal) = CommittedWritesJournal::open_or_create(&self.journal_path()) {
             let _lock = journal.lock();
             journal.truncate();
@@ -473,7 +479,7 @@ impl RecordStore {
 
     /// Builds a detector for inspecting the journal. Returns `None` if there is no journal, and
     /// never creates one.
-    fn read_only_loss_detector(&self) -> Option<LossDetector> {
+    fn open_detector_if_journal_exists(&self) -> Option<LossDetector> {
         self.build_loss_detector(CommittedWritesJournal::open(&self.journal_path())).ok()?
     }
 
@@ -488,7 +494,7 @@ impl RecordStore {
     ///
     /// Returns the detector for further changes. That is `None` in the first two cases, and if the
     /// journal cannot be opened.
-    pub(super) fn claim_host_and_recover_losses(
+    pub(super) fn claim_host_name_and_republish_lost_writes(
         &self,
         kv: &dyn Kv,
         writes: bool,
@@ -506,16 +512,16 @@ impl RecordStore {
         };
 
         if let Some(remote) = &self.config.remote {
-            self.claim_host_in_shared_store(kv, &remote.prefix, detector.as_ref())?;
+            self.claim_host_name_in_shared_store(kv, &remote.prefix, detector.as_ref())?;
         } else if let Some(detector) = &detector {
-            detector.detect_and_recover(kv)?;
+            detector.detect_and_republish_lost_writes(kv)?;
         }
         Ok(detector)
     }
 
     /// Makes sure that this machine holds the claim on its host name in a shared store. With a
     /// `detector`, also republishes what the store has lost.
-    fn claim_host_in_shared_store(
+    fn claim_host_name_in_shared_store(
         &self,
         kv: &dyn Kv,
         prefix: &str,
@@ -530,7 +536,7 @@ impl RecordStore {
         };
         let journal_head = detector.and_then(LossDetector::read_journal_head);
         let registration = StoredHostRegistration::read(kv, host)?;
-        let is_claimed_by_this_machine = registration.is_claimed_by(&claimant)?;
+        let is_claimed_by_this_machine = registration.can_use_name_without_new_claim(&claimant)?;
 
         let Some(detector) = detector else {
             return registration.claim_host_name(kv, &claimant);
@@ -563,7 +569,7 @@ impl RecordStore {
     /// Warns of a loss without repairing it. Compares the store with the journal, or with the local
     /// copy if there is no valid journal.
     fn warn_if_store_behind(&self, kv: &dyn Kv) {
-        let is_behind = match self.read_only_loss_detector() {
+        let is_behind = match self.open_detector_if_journal_exists() {
             Some(detector) if detector.read_journal_head().is_some() => {
                 detector.is_store_behind_journal(kv)
             }
@@ -579,7 +585,7 @@ impl RecordStore {
     }
 
     /// Republishes what the embedded store has lost, if this host has a journal for it.
-    pub fn recover_embedded_store(&self) -> Result<()> {
+    pub fn republish_writes_lost_by_embedded_store(&self) -> Result<()> {
         // Do nothing if the embedded store must not be opened, because the host's records are in a
         // shared store.
         if !self.is_shared()
@@ -593,7 +599,7 @@ impl RecordStore {
     }
 
     /// Returns whether the store lacks changes that a read-only request cannot republish.
-    pub fn is_store_behind(&self) -> Result<bool> {
+    pub fn does_store_lack_this_hosts_writes(&self) -> Result<bool> {
         // Opening the store runs the check.
         self.kv()?;
         Ok(self.findings.is_behind.load(Ordering::SeqCst))
@@ -602,18 +608,18 @@ impl RecordStore {
     /// Returns whether the store can be assumed to have the other hosts' records. False for the
     /// embedded store, and for a shared store that recently lost this host's changes and may still
     /// lack theirs.
-    pub fn has_other_hosts_records(&self) -> bool {
+    pub fn is_store_assumed_to_have_all_hosts(&self) -> bool {
         let has_recent_loss = |head: JournalHead| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
         };
-        let head = || self.read_only_loss_detector()?.read_journal_head();
+        let head = || self.open_detector_if_journal_exists()?.read_journal_head();
         self.is_shared() && !head().is_some_and(has_recent_loss)
     }
 
     /// Returns the records as this host last wrote them during this boot.
-    pub fn journal_records(&self) -> KeyValueMap {
+    pub fn read_records_from_journal(&self) -> KeyValueMap {
         let read = || {
-            let detector = self.read_only_loss_detector()?;
+            let detector = self.open_detector_if_journal_exists()?;
             let _lock = detector.journal.lock().ok()?;
             // Give up unless the journal belongs to this boot and store.
             detector.read_journal_head()?;
@@ -623,14 +629,14 @@ impl RecordStore {
     }
 
     pub(super) fn open_journal(&self) -> Option<CommittedWritesJournal> {
-        let detector = self.read_only_loss_detector()?;
-        let header = detector.journal.read_head_blocking()?.header;
+        let detector = self.open_detector_if_journal_exists()?;
+        let header = detector.journal.read_header_lines_waiting_for_rewrite()?.header;
         header.is_same_boot_and_store(&detector.header).then_some(detector.journal)
     }
 
     /// Returns the journal's head, which is saved with each refresh of the local copy.
     pub(super) fn journal_head(&self) -> Option<JournalHead> {
-        self.read_only_loss_detector()?.read_journal_head()
+        self.open_detector_if_journal_exists()?.read_journal_head()
     }
 
     /// Returns the time of the last store restore after which this host republished its records, or
@@ -660,7 +666,8 @@ impl RecordStore {
     /// Returns the store ID in the owner marks of this boot's links, as the journal has it. Used if
     /// the state directory has lost the ID.
     pub(super) fn journal_store_id(&self) -> Option<StoreId> {
-        let header = CommittedWritesJournal::open(&self.journal_path()).ok()?.read_head()?.header;
+        let header =
+            CommittedWritesJournal::open(&self.journal_path()).ok()?.read_header_lines()?.header;
         (header.boot == self.boot_id().ok()?).then_some(header.id)
     }
 }

@@ -153,7 +153,10 @@ impl FabricMembership {
 
     /// Applies `change` to the membership file, and returns the new membership. Returns `None` if
     /// the host is in no fabric.
-    pub fn update_file(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
+    pub fn update_membership_file(
+        state_dir: &Path,
+        change: impl FnOnce(&mut Self),
+    ) -> Result<Option<Self>> {
         let _lock = Self::lock(state_dir)?;
         let Some(before) = Self::read(state_dir)? else {
             return Ok(None);
@@ -194,23 +197,23 @@ impl FabricMembership {
             self.votes = false;
             self.is_member_superseded = true;
         }
-        self.adopt_transport(&fabric);
+        self.adopt_fabric_tunnel_transport(&fabric);
         fabric.copy_transport_from(&self.fabric);
         self.fabric = fabric;
     }
 
     /// Takes the generation and the transport of `fabric` if it is newer, before a new epoch begins.
-    pub fn catch_up_with(&mut self, fabric: &FabricRecord) {
+    pub fn adopt_newer_generation_and_transport(&mut self, fabric: &FabricRecord) {
         if fabric.generation > self.fabric.generation {
             self.fabric.generation = fabric.generation;
-            self.adopt_transport(fabric);
+            self.adopt_fabric_tunnel_transport(fabric);
         }
     }
 
     /// Takes the transport of `fabric`, and a free port if it is WireGuard. Only a later command
     /// ends encryption, and not an older record that a restore has brought back.
-    pub fn adopt_transport(&mut self, fabric: &FabricRecord) {
-        if fabric.predates_encryption_of(&self.fabric) {
+    pub fn adopt_fabric_tunnel_transport(&mut self, fabric: &FabricRecord) {
+        if fabric.predates_switch_to_wireguard(&self.fabric) {
             return;
         }
 
@@ -218,7 +221,7 @@ impl FabricMembership {
         let known_choice = self.fabric.transport_chosen;
         self.fabric.copy_transport_from(fabric);
         if fabric.transport != former {
-            self.choose_free_wireguard_port();
+            self.assign_free_wireguard_port_if_taken();
         }
         if fabric.transport == FabricTransport::Wireguard {
             // A manager with 0.6.0 drops the field when it rewrites the record.
@@ -228,7 +231,7 @@ impl FabricMembership {
     }
 
     /// Gives the host a port of its own if the fabric's WireGuard port is taken, and none otherwise.
-    pub fn choose_free_wireguard_port(&mut self) {
+    pub fn assign_free_wireguard_port_if_taken(&mut self) {
         let is_wireguard = self.fabric.transport == FabricTransport::Wireguard;
         let first = self.fabric.port.filter(|_| is_wireguard);
         let free = first.and_then(|first| wireguard_port::find_free(first..=u16::MAX, &[]));
@@ -272,7 +275,7 @@ impl FabricMembership {
 
     /// Returns whether the store member at `ip` serves a linearizable read of the fabric's record.
     /// A member that lags, or has no quorum, cannot.
-    pub fn probe_store_member(
+    pub fn can_store_member_serve_read(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
@@ -301,15 +304,16 @@ impl FabricMembership {
         fabric::read_fabric_record(&*kv)
     }
 
-    pub fn probe_store_members(
+    pub fn probe_store_members_in_parallel(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
         addresses: &[IpAddr],
     ) -> Vec<bool> {
         std::thread::scope(|scope| {
-            let spawn_probe =
-                |&ip| scope.spawn(move || self.probe_store_member(state_dir, certificate, ip));
+            let spawn_probe = |&ip| {
+                scope.spawn(move || self.can_store_member_serve_read(state_dir, certificate, ip))
+            };
             // Start all threads before joining the first. A probe that panics counts as no
             // response.
             let threads: Vec<_> = addresses.iter().map(spawn_probe).collect();
@@ -330,12 +334,12 @@ impl FabricMembership {
         let state_dir = &std::path::absolute(state_dir).or_file_error("find", state_dir)?;
         match &self.etcd {
             Some(etcd) => etcd.store_config(state_dir),
-            None => self.own_store_config(state_dir, certificate),
+            None => self.build_manager_hosted_store_config(state_dir, certificate),
         }
     }
 
     /// Makes `etcd` the fabric's, and remembers the URLs that it replaces.
-    pub fn set_etcd(&mut self, etcd: ExternalEtcdConfig) {
+    pub fn set_etcd_and_remember_old_urls(&mut self, etcd: ExternalEtcdConfig) {
         if let Some(former) = &self.etcd {
             self.replaced_urls.extend(former.list_urls());
         }
@@ -344,21 +348,22 @@ impl FabricMembership {
     }
 
     /// Returns `configured`, with the current URLs of the fabric's etcd if it names a former one.
-    pub fn replace_former_urls(
+    pub fn substitute_current_etcd_urls(
         &self,
         mut configured: SharedStoreConfig,
     ) -> Result<SharedStoreConfig> {
         if let Some(etcd) = &self.etcd
             && configured.urls().iter().any(|url| self.replaced_urls.contains(url))
         {
-            configured.access.endpoints = etcd.to_location()?.access.endpoints;
+            configured.access.endpoints =
+                etcd.to_store_config_without_credentials()?.access.endpoints;
         }
         Ok(configured)
     }
 
     /// Returns `configured`, the host's own settings for the fabric's etcd. If these have no
     /// credentials, or replaced ones, the result has the fabric's.
-    pub fn complete_etcd_credentials(
+    pub fn fill_in_fabric_etcd_credentials(
         &self,
         state_dir: &Path,
         mut configured: SharedStoreConfig,
@@ -374,13 +379,13 @@ impl FabricMembership {
         Ok(configured)
     }
 
-    fn own_store_config(
+    fn build_manager_hosted_store_config(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
     ) -> Result<SharedStoreConfig> {
         let manager_url =
-            |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
+            |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.store_client_port()));
         let urls: Vec<_> = self.manager_addresses().into_iter().map(manager_url).collect();
         let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
         access.tls = ClientTlsFiles {
@@ -399,7 +404,7 @@ impl ExternalEtcdConfig {
     }
 
     /// Returns the etcd's URLs and prefix, without credentials.
-    pub fn to_location(&self) -> Result<SharedStoreConfig> {
+    pub fn to_store_config_without_credentials(&self) -> Result<SharedStoreConfig> {
         Ok(SharedStoreConfig {
             access: KvClientConfig::parse_endpoints(&self.urls)?,
             prefix: self.prefix.clone(),
@@ -410,7 +415,8 @@ impl ExternalEtcdConfig {
         let path_if_exists =
             |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
 
-        let SharedStoreConfig { mut access, prefix } = self.to_location()?;
+        let SharedStoreConfig { mut access, prefix } =
+            self.to_store_config_without_credentials()?;
         access.tls = ClientTlsFiles {
             ca: path_if_exists(FabricFileName::EtcdCa),
             cert: path_if_exists(FabricFileName::EtcdCertificate),

@@ -50,7 +50,7 @@ use netpipe_sys::snapshot::{self, SnapshotGuard};
 use netpipe_sys::{boot, store_id};
 use shared_config::SharedStoreConfig;
 
-pub use embedded::resolve_host_name;
+pub use embedded::determine_own_host_name;
 pub use loss_detection::{LOSS_RECOVERY_PERIOD_SECS, STORE_BEHIND_WARNING};
 pub use shared_store::add_fabric_status_hint;
 
@@ -87,7 +87,7 @@ pub enum StoreAccessMode {
 impl StoreAccessMode {
     pub const RESTORE: Self = Self::Restore { timeout: None };
 
-    pub const fn restore_with_timeout(timeout: Duration) -> Self {
+    pub const fn restore_access_mode_with_timeout(timeout: Duration) -> Self {
         let timeout = Some(timeout);
         Self::Restore { timeout }
     }
@@ -101,13 +101,13 @@ impl StoreAccessMode {
         matches!(self, Self::Read | Self::Report)
     }
 
-    fn allows_local_copy(self) -> bool {
+    fn allows_fallback_to_local_copy(self) -> bool {
         matches!(self, Self::Report | Self::Restore { .. })
     }
 
     /// Returns whether the local copy is used without trying the shared store first.
     pub fn skips_shared_store(self) -> bool {
-        self == Self::restore_with_timeout(Duration::ZERO)
+        self == Self::restore_access_mode_with_timeout(Duration::ZERO)
     }
 }
 
@@ -201,7 +201,7 @@ impl RecordStore {
     /// [`StoreAccessMode`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         let registry = Registry::new(self.kv()?, &self.config.host)
-            .with_link_names(&self.link_names)
+            .with_link_altname_cache(&self.link_names)
             .with_snapshot_source(self.snapshot_source);
         // In a fabric, freeing a tenant's address leaves a record of its last owner. Do not track
         // freed addresses during an outage: they are recorded when the changes are replayed.
@@ -220,7 +220,7 @@ impl RecordStore {
     /// can be read.
     pub fn up_to_date_registry(&self) -> Result<Option<FreshReadRegistry<'_>>> {
         let registry = self.registry()?;
-        let is_stale = self.is_offline() || self.cache_if_read_only().is_some();
+        let is_stale = self.is_offline() || self.get_cache_if_access_is_read_only().is_some();
         Ok((!is_stale).then_some(FreshReadRegistry(registry)))
     }
 
@@ -239,14 +239,14 @@ impl RecordStore {
             return Ok(&**kv);
         }
 
-        let mut kv = match (self.cache_if_read_only(), self.shared_store_config()) {
+        let mut kv = match (self.get_cache_if_access_is_read_only(), self.shared_store_config()) {
             (Some(cache), _) => self.open_cache_or_local_copy(cache)?,
             (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
             (None, None) => self.open_embedded()?,
         };
         self.run_pending_migration(&*kv)?;
         // The cache is in memory already, and lacks some keys that a snapshot would fetch.
-        if self.cache_if_read_only().is_none() {
+        if self.get_cache_if_access_is_read_only().is_none() {
             kv = Box::new(SnapshotStore {
                 kv,
                 host: self.config.host.clone(),
@@ -278,10 +278,10 @@ impl RecordStore {
     }
 
     /// Runs all steps of the migration again, if this request writes to the store itself.
-    pub fn repeat_migration(&self) -> Result<()> {
+    pub fn rerun_all_record_migrations(&self) -> Result<()> {
         let kv = self.kv()?;
         if self.may_migrate() {
-            migrate::reset_steps(&self.config.state_dir);
+            migrate::mark_all_migration_steps_pending(&self.config.state_dir);
         }
         self.run_pending_migration(kv)
     }
@@ -308,11 +308,14 @@ impl RecordStore {
     }
 
     /// Passes the used addresses of all networks to `read`, from the cache's index if possible.
-    pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
+    pub fn read_used_ips_via_callback<T>(
+        &self,
+        read: impl Fn(&UsedIpsByNetwork) -> T,
+    ) -> Result<T> {
         let kv = self.kv()?;
         // Fall back to building the index from the records if there is no usable cache, or it
         // cannot supply the index.
-        if let Some(cache) = self.cache_for_reading_addresses(kv)?
+        if let Some(cache) = self.get_cache_if_recent_enough(kv)?
             && let Some(result) = cache.with_address_index(&self.config.host, &read)
         {
             return Ok(result);
@@ -321,7 +324,7 @@ impl RecordStore {
     }
 
     /// Returns the cache, if it is recent enough for the access mode.
-    fn cache_for_reading_addresses(&self, kv: &dyn Kv) -> Result<Option<&RecordCache>> {
+    fn get_cache_if_recent_enough(&self, kv: &dyn Kv) -> Result<Option<&RecordCache>> {
         let Some(cache) = &self.config.cache else {
             return Ok(None);
         };
@@ -333,7 +336,7 @@ impl RecordStore {
         if !cache.is_current() || self.is_offline() {
             return Ok(None);
         }
-        cache.wait_until_current_with(kv)?;
+        cache.wait_until_synced_using_store_handle(kv)?;
         Ok(Some(cache))
     }
 
@@ -364,7 +367,7 @@ impl RecordStore {
 
     /// Returns the cache if the access mode is read-only, and so may read it without catching up
     /// with the store first.
-    fn cache_if_read_only(&self) -> Option<&RecordCache> {
+    fn get_cache_if_access_is_read_only(&self) -> Option<&RecordCache> {
         let cache = self.config.cache.as_ref();
         cache.filter(|_| self.access_mode.is_read_only())
     }
@@ -390,14 +393,14 @@ impl RecordStore {
         }
 
         let id = if self.access_mode.is_read_only() {
-            self.read_or_invent_store_id()
+            self.read_store_id_or_unsaved_random()
         } else {
             self.read_or_create_store_id()?
         };
         Ok(*self.store_id.get_or_init(|| id))
     }
 
-    fn read_or_invent_store_id(&self) -> StoreId {
+    fn read_store_id_or_unsaved_random(&self) -> StoreId {
         match store_id::read(&self.config.state_dir) {
             Ok(Some(id)) => id,
             Ok(None) => self.journal_store_id().unwrap_or_else(StoreId::random),

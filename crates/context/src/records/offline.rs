@@ -50,7 +50,7 @@ impl OfflineStore {
 
     /// Fails for a transaction that needs the shared store. But if its comparisons fail in the copy
     /// already, returns that response, so that the caller can name the conflicting owner on this host.
-    fn refuse_txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+    fn reject_txn_needing_shared_store(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let response = self.copy.txn(&Txn::when(txn.compares.clone()))?;
         if response.succeeded {
             return Err(self.unavailable_error());
@@ -131,7 +131,7 @@ impl Kv for OfflineStore {
         // too.
         let _lock = lock_local_copy(&self.state_dir).map_err(KvError::from_storage_error)?;
         let Some(save_ops) = self.build_pre_outage_value_ops(txn)? else {
-            return self.refuse_txn(txn);
+            return self.reject_txn_needing_shared_store(txn);
         };
 
         let mut extended = txn.clone();

@@ -30,15 +30,19 @@ impl RecordStore {
             .ok_or_else(|| Error::failed("this host has no shared store"))?;
         let kv = remote
             .access
-            .open_store(&remote.prefix, keys::agent_last_write_key(&self.config.host))?;
+            .open_store(&remote.prefix, keys::host_last_non_record_write_key(&self.config.host))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
-        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, key_prefix))
+        Ok(RemovalFence::wrap_store_to_block_removed_host(
+            self.build_removed_host_write_guard(),
+            kv,
+            key_prefix,
+        ))
     }
 
     /// Returns those of `hosts` that have not yet applied the network definitions as of `revision`.
     /// Waits briefly for the hosts that run an agent.
-    pub fn wait_for_hosts_to_apply(
+    pub fn wait_for_hosts_to_apply_networks(
         &self,
         hosts: BTreeSet<String>,
         revision: Revision,
@@ -51,18 +55,19 @@ impl RecordStore {
             return Ok(hosts);
         };
 
-        let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
+        let location =
+            remote.to_store_location(keys::host_last_non_record_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
             [keys::all_hosts_marks_and_queries_prefix(), keys::running_agents_prefix()]
                 .map(KeyRange::from_prefix),
         )?;
 
-        wait_for_agents(&cache, hosts, revision, interrupt)
+        wait_for_agents_to_apply_revision(&cache, hosts, revision, interrupt)
     }
 }
 
-fn wait_for_agents(
+fn wait_for_agents_to_apply_revision(
     cache: &KvCache,
     mut pending_hosts: BTreeSet<String>,
     revision: Revision,
@@ -77,7 +82,7 @@ fn wait_for_agents(
     let is_interrupted = || interrupt.fail_if_interrupted().is_err();
     while Instant::now() < deadline && !is_interrupted() {
         let _ = changes_rx.recv_timeout(INTERRUPT_POLL_INTERVAL);
-        if !cache.has_initial_list() {
+        if !cache.has_finished_initial_load() {
             continue;
         }
 

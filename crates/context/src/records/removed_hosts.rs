@@ -45,7 +45,7 @@ pub fn add_to_removed_hosts_file(state_dir: &Path, removals: &RemovedHosts) -> R
     let before = read_removed_hosts_file(state_dir).unwrap_or_default();
     let mut after = before.clone();
     after.0.extend(removals.0.clone());
-    after.evict_oldest();
+    after.drop_oldest_host_removals_over_limit();
 
     if after == before || !FabricFileName::Membership.path(state_dir).exists() {
         return Ok(());
@@ -90,7 +90,7 @@ impl RecordStore {
 
     /// Returns this host's removal fence, or `None` if it is in no fabric or its key cannot be
     /// read.
-    pub fn removal_fence(&self) -> Option<RemovalFence> {
+    pub fn build_removed_host_write_guard(&self) -> Option<RemovalFence> {
         let _fabric_id = self.config.fabric?;
         let state_dir = self.config.state_dir.clone();
         let key_digest = read_own_public_key_digest(&state_dir)?;
@@ -101,7 +101,11 @@ impl RecordStore {
 impl RemovalFence {
     /// Wraps `kv` with the fence, if there is one. `prefix` is the prefix of netpipe's keys in
     /// `kv`.
-    pub fn wrap_store(fence: Option<Self>, kv: Box<dyn Kv>, prefix: &str) -> Box<dyn Kv> {
+    pub fn wrap_store_to_block_removed_host(
+        fence: Option<Self>,
+        kv: Box<dyn Kv>,
+        prefix: &str,
+    ) -> Box<dyn Kv> {
         let Some(fence) = fence else {
             return kv;
         };
@@ -124,7 +128,7 @@ type KvResult<T> = netpipe_store::KvResult<T>;
 impl FencedStore {
     /// Fails if the store has a removal record for this host, and then also saves that removal
     /// locally.
-    fn fail_and_save_if_removed(&self) -> KvResult<()> {
+    fn fail_and_record_locally_if_host_removed(&self) -> KvResult<()> {
         let Some(pair) = self.kv.get(&self.removal_key)? else {
             return Ok(());
         };
@@ -154,17 +158,17 @@ impl Kv for FencedStore {
         // condition: its failure branch writes, or it has too many conditions already.
         let is_nearly_full = txn.compares.len() + SPARE_COMPARES > MAX_TXN_OPS;
         if is_nearly_full || !only_reads(&txn.failure) {
-            self.fail_and_save_if_removed()?;
+            self.fail_and_record_locally_if_host_removed()?;
             return self.kv.txn(txn);
         }
 
         let mut fenced = txn.clone();
-        fenced.compares.push(Compare::key_missing(self.removal_key.clone()));
+        fenced.compares.push(Compare::key_missing_txn_guard(self.removal_key.clone()));
         let response = self.kv.txn(&fenced)?;
         // Either one of the caller's conditions has failed or the fence's has. A read of the
         // removal record tells which.
         if !response.succeeded {
-            self.fail_and_save_if_removed()?;
+            self.fail_and_record_locally_if_host_removed()?;
         }
         Ok(response)
     }

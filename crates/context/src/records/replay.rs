@@ -3,7 +3,7 @@
 //!
 //! A record that somebody else has changed too is merged field by field, and the other writer wins
 //! a field that both have changed. A change that cannot be merged is dropped. Only the deletions
-//! that `is_unconditional_deletion` describes are written regardless.
+//! that `must_delete_attachment_despite_conflict` describes are written regardless.
 
 use std::collections::BTreeMap;
 
@@ -29,18 +29,18 @@ pub(super) struct OfflineChange {
 }
 
 impl OfflineChange {
-    fn is_effective(&self) -> bool {
+    fn differs_from_pre_outage_value(&self) -> bool {
         self.before != self.now
     }
 
-    fn pre_outage_key(&self) -> Vec<u8> {
+    fn key_of_saved_pre_outage_value(&self) -> Vec<u8> {
         [PRE_OUTAGE_VALUE_PREFIX, &self.key].concat()
     }
 
     fn unchanged_precondition(&self) -> Compare {
         match &self.before {
             Some(value) => Compare::value_equals(self.key.clone(), value.clone()),
-            None => Compare::key_missing(self.key.clone()),
+            None => Compare::key_missing_txn_guard(self.key.clone()),
         }
     }
 }
@@ -66,14 +66,15 @@ impl LocalStoreCopy {
             .flat_map(|record_changes| record_changes.chunks(MAX_CHANGES_PER_TXN))
         {
             let freed_address_ops = build_freed_address_record_ops(&registry, changes)?;
-            let is_replayed = replay_batch(shared, changes, freed_address_ops)?;
+            let is_replayed =
+                write_offline_changes_to_shared_store(shared, changes, freed_address_ops)?;
             if !is_replayed {
                 conflicts += 1;
             }
 
             // Forget the saved values even after a conflict, so that each change is replayed once.
             let clear_pre_outage_values =
-                changes.iter().map(|change| Op::delete(change.pre_outage_key()));
+                changes.iter().map(|change| Op::delete(change.key_of_saved_pre_outage_value()));
             copy.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
         }
         Ok(Some(conflicts))
@@ -118,21 +119,24 @@ fn build_freed_address_record_ops(
         return Ok(Vec::new());
     };
 
-    let changed_keys =
-        changes.iter().filter(|change| change.is_effective()).map(|change| &change.key);
-    registry.freed_address_put_ops(&record, changed_keys)
+    let changed_keys = changes
+        .iter()
+        .filter(|change| change.differs_from_pre_outage_value())
+        .map(|change| &change.key);
+    registry.build_freed_address_put_ops(&record, changed_keys)
 }
 
 /// Applies changes to the shared store: atomically if possible, and otherwise one by one. Returns
 /// whether the store now has all of them unchanged.
-fn replay_batch(
+fn write_offline_changes_to_shared_store(
     shared: &dyn Kv,
     changes: &[OfflineChange],
     freed_address_ops: Vec<Op>,
 ) -> Result<bool> {
-    let effective: Vec<_> = changes.iter().filter(|change| change.is_effective()).collect();
+    let effective: Vec<_> =
+        changes.iter().filter(|change| change.differs_from_pre_outage_value()).collect();
     // There is nothing to write if each key is back at its value from before the outage.
-    if effective.is_empty() || try_replay_atomically(shared, &effective, &freed_address_ops)? {
+    if effective.is_empty() || try_commit_offline_changes(shared, &effective, &freed_address_ops)? {
         return Ok(true);
     }
 
@@ -142,7 +146,7 @@ fn replay_batch(
     }
     let mut are_all_replayed = true;
     for change in effective {
-        if confirm_replayed_or_merge(shared, change)? == ReplayOutcome::Conflict {
+        if merge_change_into_store_if_missing(shared, change)? == ReplayOutcome::Conflict {
             are_all_replayed = false;
         }
     }
@@ -151,8 +155,8 @@ fn replay_batch(
 
 /// Writes the changes in one transaction, with as many `freed_address_ops` as fit into it. Returns
 /// false, and writes nothing, if a record has changed in the store, unless its change
-/// `is_unconditional_deletion`.
-fn try_replay_atomically(
+/// `must_delete_attachment_despite_conflict`.
+fn try_commit_offline_changes(
     shared: &dyn Kv,
     changes: &[&OfflineChange],
     freed_address_ops: &[Op],
@@ -160,7 +164,7 @@ fn try_replay_atomically(
     let mut preconditions = Vec::new();
     let mut ops = Vec::new();
     for change in changes {
-        if !is_unconditional_deletion(shared, change) {
+        if !must_delete_attachment_despite_conflict(shared, change) {
             preconditions.push(change.unchanged_precondition());
         }
         ops.push(put_or_delete_op(&change.key, change.now.as_deref()));
@@ -173,7 +177,7 @@ fn try_replay_atomically(
 
 /// Returns whether a change deletes an attachment that must go even if its record has changed in
 /// the store.
-fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
+fn must_delete_attachment_despite_conflict(shared: &dyn Kv, change: &OfflineChange) -> bool {
     let (Some(before), None) = (&change.before, &change.now) else {
         return false;
     };
@@ -214,7 +218,10 @@ enum ReplayOutcome {
 /// If not, merges the change into the store's record where `three_way_merge` can, and otherwise
 /// drops it. Fields that another writer has changed win. This host's remaining changes are kept,
 /// because only this host knows the link's namespace and boot ID.
-fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<ReplayOutcome> {
+fn merge_change_into_store_if_missing(
+    shared: &dyn Kv,
+    change: &OfflineChange,
+) -> Result<ReplayOutcome> {
     let stored = shared.get(&change.key)?;
     if stored.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
         return Ok(ReplayOutcome::AlreadyStored);
@@ -275,7 +282,7 @@ mod tests {
             shared.txn(&Txn::unconditional([Op::put(key.clone(), "changed")])).unwrap();
 
             let changes = [OfflineChange { key, before, now }];
-            replay_batch(&shared, &changes, Vec::new()).unwrap();
+            write_offline_changes_to_shared_store(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), sandbox.is_some());
         }
     }
@@ -300,7 +307,7 @@ mod tests {
             shared.txn(&Txn::unconditional([Op::put(key.clone(), stored.to_string())])).unwrap();
 
             let changes = [OfflineChange { key, before, now }];
-            replay_batch(&shared, &changes, Vec::new()).unwrap();
+            write_offline_changes_to_shared_store(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), stays);
         }
     }

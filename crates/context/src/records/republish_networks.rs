@@ -45,7 +45,7 @@ pub(super) fn republish_records_lost_by_store(
         let plan = RepublishPlan::new(local, &stored.kvs)?;
         // Write the addresses first, so that no other host allocates them in a network that has
         // just been restored.
-        let pairs = &plan.renumbered_host_records(local.pairs)?;
+        let pairs = &plan.build_records_with_new_tenant_numbers(local.pairs)?;
         changed_key_count +=
             host_republish::republish_host_records(kv, &LocalRecordSnapshot { pairs, ..*local })?;
         if write_if_networks_unchanged(kv, &plan.changes, stored.revision)? {
@@ -104,13 +104,18 @@ impl RepublishPlan {
         // host's networks are planned before the removed ones, so they get the first choice of
         // numbers.
         let mut plan = Self::default();
-        let republish_ops =
-            plan.plan_own_networks(local, to_republish, &mut networks, &numbers.used)?;
+        let republish_ops = plan.plan_restoring_this_hosts_networks(
+            local,
+            to_republish,
+            &mut networks,
+            &numbers.used,
+        )?;
         // Write the removed networks' changes first, so that a network has given up its number
         // before another network takes it.
-        plan.changes = plan_removed_networks(removed, &mut networks, &numbers.used)?;
+        plan.changes =
+            plan_delete_or_renumber_removed_networks(removed, &mut networks, &numbers.used)?;
         plan.changes.extend(republish_ops);
-        plan.changes.extend(numbers.plan_update(&networks)?);
+        plan.changes.extend(numbers.plan_tenant_numbers_record_update(&networks)?);
 
         plan.collect_network_differences(local, &local_networks, &networks);
         Ok(plan)
@@ -118,7 +123,7 @@ impl RepublishPlan {
 
     /// Plans restoring this host's networks with numbers that are free in the store, and adds them
     /// to `networks`. Skips a conflicting network unless this host has addresses in it.
-    fn plan_own_networks(
+    fn plan_restoring_this_hosts_networks(
         &mut self,
         local: &LocalRecordSnapshot<'_>,
         to_republish: BTreeMap<NetworkName, NetworkRecord>,
@@ -127,8 +132,8 @@ impl RepublishPlan {
     ) -> Result<Vec<Op>> {
         let mut ops = Vec::new();
         for (name, record) in to_republish {
-            if let Err(error) = check_network_conflict(&record, networks)
-                && !is_used_locally(local, &name)
+            if let Err(error) = check_no_subnet_or_vlan_conflict(&record, networks)
+                && !has_local_ips_in_network(local, &name)
             {
                 let conflict = format!("network `{name}` is not restored to the store: {error}");
                 self.conflicts.push(conflict);
@@ -166,7 +171,7 @@ impl RepublishPlan {
 
             // Report a difference only if this host has addresses in the network. After a restore,
             // any difference in the settings counts, and otherwise just a different tenant.
-            let is_used = is_used_locally(local, name);
+            let is_used = has_local_ips_in_network(local, name);
             let differs_after_restore =
                 local.restored.is_some() && stored_record.spec != local_record.spec;
             if is_used && (!is_same_tenant || differs_after_restore) {
@@ -179,7 +184,7 @@ impl RepublishPlan {
 
     /// Returns the host's records adjusted to the store's networks: with the tenants' new numbers,
     /// and without addresses in networks whose name belongs to another tenant in the store.
-    fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
+    fn build_records_with_new_tenant_numbers(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
         let is_foreign = |key: &[u8]| {
             keys::parse_network_and_ip(key)
                 .is_some_and(|(network, _)| self.foreign_networks.contains(&network))
@@ -194,14 +199,17 @@ impl RepublishPlan {
     }
 }
 
-fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> Result<()> {
+fn check_no_subnet_or_vlan_conflict(
+    record: &NetworkRecord,
+    networks: &[NamedNetwork],
+) -> Result<()> {
     let others = networks.iter().map(|(name, other)| (name, &other.spec));
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
 }
 
 /// Plans deleting the `removed` networks that conflict with `networks`, and renumbering the others
 /// where necessary. Adds those that stay to `networks`.
-fn plan_removed_networks(
+fn plan_delete_or_renumber_removed_networks(
     removed: Vec<NamedNetwork>,
     networks: &mut Vec<NamedNetwork>,
     numbers: &TakenTenantNumbers,
@@ -209,7 +217,7 @@ fn plan_removed_networks(
     let mut ops = Vec::new();
     for (name, record) in removed {
         let key = keys::network_key(&name);
-        if check_network_conflict(&record, networks).is_err() {
+        if check_no_subnet_or_vlan_conflict(&record, networks).is_err() {
             ops.push(Op::delete(key));
             continue;
         }
@@ -299,7 +307,10 @@ impl TenantNumbers {
 
     /// Plans bringing the store's record up to date with the final `networks`. Creates no record if
     /// neither the store nor this host has one.
-    fn plan_update(mut self, networks: &[NamedNetwork]) -> Result<Option<Op>> {
+    fn plan_tenant_numbers_record_update(
+        mut self,
+        networks: &[NamedNetwork],
+    ) -> Result<Option<Op>> {
         if self.stored.is_none() && !self.has_local_record {
             return Ok(None);
         }
@@ -311,7 +322,7 @@ impl TenantNumbers {
     }
 }
 
-fn is_used_locally(local: &LocalRecordSnapshot<'_>, name: &NetworkName) -> bool {
+fn has_local_ips_in_network(local: &LocalRecordSnapshot<'_>, name: &NetworkName) -> bool {
     list_local_ips_in_network(local, name).next().is_some()
 }
 
@@ -319,7 +330,7 @@ fn list_local_ips_in_network<'k>(
     local: &LocalRecordSnapshot<'k>,
     name: &NetworkName,
 ) -> impl Iterator<Item = std::net::IpAddr> + use<'k> {
-    let prefix = keys::network_addresses_prefix(name);
+    let prefix = keys::network_addresses_key_prefix(name);
     local
         .pairs
         .range(prefix.clone()..prefix_range_end(&prefix))
@@ -334,7 +345,7 @@ fn should_republish_network(
     let key = keys::network_key(name);
     // The store lacks the network. Always write it back if this host has an address in it.
     let Some(stored_pair) = stored.iter().find(|pair| pair.key == key) else {
-        return is_used_locally(local, name)
+        return has_local_ips_in_network(local, name)
             || should_restore_unused_network(local, record, stored);
     };
 
@@ -471,7 +482,8 @@ mod tests {
             assert!(!is_used || kv.get(user.as_bytes()).unwrap().is_some());
             format!("{name}:{tenant}:{number}{}", if is_used { "+" } else { "" })
         };
-        let networks = registry.networks_with_revision().unwrap().1.into_iter().map(format_network);
+        let networks =
+            registry.list_networks_with_store_revision().unwrap().1.into_iter().map(format_network);
         (Vec::from_iter(networks).join(" "), conflicts.len())
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_registry::keys;
 use netpipe_spec::{HexBytes32, join_with_commas};
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_store::{Kv, KvClientConfig, StoreLocation, local_member};
 
 /// The connect timeout for callers that wait only a limited time for the store.
@@ -27,7 +27,7 @@ impl SharedStoreConfig {
     /// Returns the configuration for the local store member that has taken over a state directory's
     /// store, if any. The other members that it knows follow as further endpoints.
     pub fn for_local_member(state_dir: &Path) -> Option<Self> {
-        if !is_taken_over_by_member(state_dir) {
+        if !is_embedded_store_taken_over_by_server(state_dir) {
             return None;
         }
 

@@ -65,7 +65,7 @@ fn choose_connect_timeout(
     let is_outage = is_known_outage();
     // Work that can fall back to the local copy gives up soon. Other work has no alternative, so
     // its wait is shortened only during a known outage.
-    if access_mode.allows_local_copy() {
+    if access_mode.allows_fallback_to_local_copy() {
         return Some(if is_outage { OUTAGE_CONNECT_TIMEOUT } else { ELECTION_TIMEOUT });
     }
     is_outage.then_some(OUTAGE_TIMEOUT_WITHOUT_COPY)
@@ -110,7 +110,7 @@ impl RecordStore {
         // as in an outage.
         if self.is_host_removed() {
             let error = removed_hosts::host_removed_error().into_generic_failure();
-            if self.access_mode.allows_local_copy() {
+            if self.access_mode.allows_fallback_to_local_copy() {
                 return self.open_offline_store(remote, error);
             }
             return Err(error);
@@ -142,7 +142,7 @@ impl RecordStore {
     fn connect_or_open_local_copy(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
         let shared = match self.connect_shared_store(remote) {
             Err(error)
-                if self.access_mode.allows_local_copy()
+                if self.access_mode.allows_fallback_to_local_copy()
                     && error.kind() == ErrorKind::Unreachable =>
             {
                 return self.open_offline_store(remote, error);
@@ -152,29 +152,30 @@ impl RecordStore {
 
         // A full store responds but takes no new records, so the work goes to the local copy, as in
         // an outage.
-        if self.access_mode.allows_local_copy() && is_store_full(&*shared) {
+        if self.access_mode.allows_fallback_to_local_copy() && is_store_full(&*shared) {
             self.is_full.set(true);
             if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {
                 return Ok(offline);
             }
         }
 
-        self.recover_and_replay(remote, shared)
+        self.republish_lost_and_offline_writes(remote, shared)
     }
 
     /// Prepares a store that has been reached for use. The first process that reaches it replays
     /// the offline changes, even if that process would otherwise only read. A dry run replays
     /// nothing.
-    fn recover_and_replay(
+    fn republish_lost_and_offline_writes(
         &self,
         remote: &SharedStoreConfig,
         shared: Box<dyn Kv>,
     ) -> Result<Box<dyn Kv>> {
         if self.access_mode.is_read_only() && !self.local_copy_has_offline_changes() {
-            return self.recover_and_wrap_store(shared, StoreOpenMode::ReadOnly);
+            return self.republish_lost_writes_and_track_store(shared, StoreOpenMode::ReadOnly);
         }
 
-        let shared = self.recover_and_wrap_store(shared, StoreOpenMode::ReadWrite)?;
+        let shared =
+            self.republish_lost_writes_and_track_store(shared, StoreOpenMode::ReadWrite)?;
         if !dry_run::is_enabled() {
             self.replay_offline_changes(LocalStoreCopy::new(&self.config, remote), &*shared);
         }
@@ -185,7 +186,8 @@ impl RecordStore {
     /// was never filled or lacks offline changes.
     pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
         let is_unavailable = cache.is_store_unavailable() || self.is_offline();
-        let is_cache_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
+        let is_cache_behind =
+            || !cache.has_finished_initial_load() || self.local_copy_has_offline_changes();
 
         match self.shared_store_config() {
             Some(remote) if is_unavailable && is_cache_behind() => {
@@ -207,36 +209,40 @@ impl RecordStore {
             !waits_for_restart && remote.has_known_outage(state_dir)
         });
 
-        let mut kv = self.connect_and_save_result(remote, timeout);
+        let mut kv = self.connect_and_record_reachability(remote, timeout);
         // The first attempt has failed. If the store's machine is up, give the store time to
         // return, and try once more.
-        if waits_for_restart && kv.is_err() && self.is_store_host_up(remote) {
+        if waits_for_restart && kv.is_err() && self.is_store_machine_reachable(remote) {
             let has_restarted = self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default());
             if has_restarted {
-                kv = self.connect_and_save_result(remote, timeout);
+                kv = self.connect_and_record_reachability(remote, timeout);
             }
         }
 
         let kv = kv.map_err(|error| self.explain_connect_error(error))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
-        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, key_prefix))
+        Ok(RemovalFence::wrap_store_to_block_removed_host(
+            self.build_removed_host_write_guard(),
+            kv,
+            key_prefix,
+        ))
     }
 
-    fn connect_and_save_result(
+    fn connect_and_record_reachability(
         &self,
         remote: &SharedStoreConfig,
         timeout: Option<Duration>,
     ) -> Result<Box<dyn Kv>> {
         let kv = remote.connect(&self.config.host, timeout);
-        self.save_connect_result(kv.is_ok());
+        self.save_store_reachability_to_file(kv.is_ok());
         kv
     }
 
     /// Returns whether the store's machine is up, so that the store may only be restarting. Even a
     /// refused connection shows that.
-    fn is_store_host_up(&self, remote: &SharedStoreConfig) -> bool {
-        match self.connect_and_save_result(remote, Some(OUTAGE_CONNECT_TIMEOUT)) {
+    fn is_store_machine_reachable(&self, remote: &SharedStoreConfig) -> bool {
+        match self.connect_and_record_reachability(remote, Some(OUTAGE_CONNECT_TIMEOUT)) {
             Ok(_) => true,
             // Match the error's text, because gRPC does not preserve the error's kind.
             Err(error) => error.to_string().contains("Connection refused"),
@@ -263,7 +269,7 @@ impl RecordStore {
 
     /// Records in the last-contact file whether the store has answered, if that has changed. Does so
     /// only in the access mode `Restore`, and not in a dry run. Errors are ignored.
-    fn save_connect_result(&self, has_answered: bool) {
+    fn save_store_reachability_to_file(&self, has_answered: bool) {
         if !matches!(self.access_mode, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
             return;
         }
@@ -388,7 +394,7 @@ impl RecordStore {
 
     /// Queues the addresses in which the local copy differs from the cache, so that
     /// [`RecordStore::refresh_local_copy`] rereads them. Other hosts may have changed them.
-    pub fn queue_stale_copy_addresses(&self) {
+    pub fn queue_stale_copied_ips_for_refresh(&self) {
         let (Some(cache), Some(copy)) = (&self.config.cache, self.open_local_copy()) else {
             return;
         };
@@ -406,7 +412,7 @@ impl RecordStore {
             .collect();
         let mut stale_keys: BTreeSet<_> =
             reservation_keys.into_iter().chain(copied.keys().cloned()).collect();
-        cache.read_contents(|cached| {
+        cache.with_read_locked_contents(|cached| {
             stale_keys
                 .retain(|key| cached.get(key).as_deref() != copied.get(key).map(Vec::as_slice));
         });
@@ -482,7 +488,8 @@ impl RecordStore {
             return Ok(0);
         };
         let touched_keys = BTreeSet::new();
-        copy.with_journal_head(self.journal_head()).refresh_fully(shared, &touched_keys)?;
+        copy.with_journal_revision_and_restore_time(self.journal_head())
+            .refresh_fully(shared, &touched_keys)?;
         Ok(conflict_count)
     }
 
@@ -505,12 +512,13 @@ impl RecordStore {
             return;
         }
 
-        let copy = LocalStoreCopy::new(&self.config, remote).with_journal_head(self.journal_head());
+        let copy = LocalStoreCopy::new(&self.config, remote)
+            .with_journal_revision_and_restore_time(self.journal_head());
         let mut touched = self.changed_keys.take();
         // After lost records were written back, the copy's revision means nothing. Read everything
         // again, including each key in the journal.
         let refreshed = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
-            touched.extend(self.journal_records().into_keys());
+            touched.extend(self.read_records_from_journal().into_keys());
             copy.refresh_fully(&**shared, &touched)
         } else {
             copy.refresh(&**shared, &touched)
@@ -536,8 +544,9 @@ mod tests {
         assert_eq!(millis(StoreAccessMode::Read), [None, Some(500)]);
         assert_eq!(millis(StoreAccessMode::Report), [Some(3000), Some(100)]);
         assert_eq!(millis(StoreAccessMode::RESTORE), [Some(3000), Some(100)]);
-        let with_timeout =
-            |wait| millis(StoreAccessMode::restore_with_timeout(Duration::from_millis(wait)));
+        let with_timeout = |wait| {
+            millis(StoreAccessMode::restore_access_mode_with_timeout(Duration::from_millis(wait)))
+        };
         assert_eq!([with_timeout(300), with_timeout(0)], [[Some(300); 2], [Some(100); 2]]);
     }
 }

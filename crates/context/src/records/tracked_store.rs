@@ -17,7 +17,7 @@ use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Txn, TxnRespo
 pub(super) struct ChangedKeysToRefresh(Arc<Mutex<BTreeSet<Vec<u8>>>>);
 
 impl ChangedKeysToRefresh {
-    fn add_from_txn(&self, txn: &Txn) {
+    fn note_deleted_and_address_keys_of_txn(&self, txn: &Txn) {
         let addresses = keys::all_addresses_prefix();
         let keys = txn.success.iter().filter_map(|op| match op {
             Op::Put(put) if put.key.starts_with(&addresses) => Some(put.key.clone()),
@@ -53,7 +53,7 @@ impl TrackedStore {
         txn: &Txn,
         run: impl FnOnce() -> KvResult<TxnResponse>,
     ) -> KvResult<TxnResponse> {
-        self.touched.add_from_txn(txn);
+        self.touched.note_deleted_and_address_keys_of_txn(txn);
         match &self.detector {
             Some(detector) => detector.run_journaled_txn(&*self.kv, txn, run),
             None => run(),
@@ -69,7 +69,7 @@ impl Kv for TrackedStore {
             && !request.range_end.is_empty()
             && cache.covers_request(request)
         {
-            cache.wait_until_current_with(&*self.kv)?;
+            cache.wait_until_synced_using_store_handle(&*self.kv)?;
             if let Some(response) = cache.range_from_memory(request) {
                 return Ok(response);
             }
@@ -99,14 +99,14 @@ pub(super) enum StoreOpenMode {
 impl RecordStore {
     /// Wraps a store that was just opened, after checking that it has all changes of this host and
     /// republishing any that it lost.
-    pub(super) fn recover_and_wrap_store(
+    pub(super) fn republish_lost_writes_and_track_store(
         &self,
         kv: Box<dyn Kv>,
         open_mode: StoreOpenMode,
     ) -> netpipe_base::Result<Box<dyn Kv>> {
         let writes = open_mode == StoreOpenMode::ReadWrite;
         Ok(Box::new(TrackedStore {
-            detector: self.claim_host_and_recover_losses(&*kv, writes)?,
+            detector: self.claim_host_name_and_republish_lost_writes(&*kv, writes)?,
             kv,
             cache: self.config.cache.clone(),
             touched: self.changed_keys.clone(),

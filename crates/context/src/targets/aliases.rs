@@ -30,8 +30,11 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
 fn has_dns_name(record: &AttachmentRecord, name: &str) -> bool {
     // A Compose job shares the names of its service only for the purpose of access lists, so those
     // names must not find it here.
-    let names =
-        if record.is_compose_job() { record.dns_names() } else { record.access_list_names() };
+    let names = if record.is_compose_job() {
+        record.dns_names()
+    } else {
+        record.names_matched_by_access_lists()
+    };
     if names.contains(&name.to_ascii_lowercase()) {
         return true;
     }
@@ -50,7 +53,7 @@ fn is_in_compose_service(record: &AttachmentRecord, name: &str) -> bool {
 
 /// Returns whether two attachments belong to the same Compose service, or to no Compose service and
 /// the same tenant.
-fn are_replicas(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+fn are_in_same_compose_service_or_tenant(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
     let service = a.compose_project_and_service();
     service == b.compose_project_and_service() && (service.is_some() || a.tenant == b.tenant)
 }
@@ -94,7 +97,7 @@ impl Context {
         let local_targets: BTreeSet<_> = records
             .iter()
             .filter(|record| record.owner.host == self.host)
-            .map(AttachmentRecord::current_target)
+            .map(AttachmentRecord::target_for_netns_lookup)
             .collect();
         let Some(first) = records.first() else {
             return Ok(vec![target.clone()]);
@@ -116,9 +119,9 @@ impl Context {
         let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
         let mut local_records = records.iter().filter(|record| record.owner.host == self.host);
         if let Some(first) = local_records.next()
-            && local_records.all(|other| are_replicas(first, other))
+            && local_records.all(|other| are_in_same_compose_service_or_tenant(first, other))
         {
-            return Ok(first.current_target());
+            return Ok(first.target_for_netns_lookup());
         }
         self.resolve_single_local_target(target)
     }

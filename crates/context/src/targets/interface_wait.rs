@@ -46,7 +46,7 @@ pub fn wait_until_any_ready<'n>(
     loop {
         interrupt.fail_if_interrupted()?;
         let most_advanced =
-            match check_interfaces(&mut netlink, names).or_fail_with(error_message)? {
+            match find_first_ready_interface(&mut netlink, names).or_fail_with(error_message)? {
                 Readiness::Ready(name) => return Ok(name),
                 Readiness::Waiting { most_advanced } => most_advanced,
             };
@@ -69,7 +69,7 @@ enum Readiness<'n> {
     },
 }
 
-fn check_interfaces<'n>(
+fn find_first_ready_interface<'n>(
     netlink: &mut NetlinkSocket,
     names: &'n [IfName],
 ) -> KernelResult<Readiness<'n>> {

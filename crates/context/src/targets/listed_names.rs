@@ -1,5 +1,5 @@
 //! Finds attachments by any name that `netpipe ls` or `netpipe show` lists for them, a *search
-//! term*. Start at `Context::find_local_attachments`.
+//! term*. Start at `Context::search_local_attachments_by_term`.
 //!
 //! A veth pair between two targets has only one record. Its *peer view* is a copy of that record
 //! which describes the interface in the second target. The searches cover both.
@@ -12,34 +12,34 @@ use netpipe_spec::{AttachmentSearchTerm, Target};
 
 impl Context {
     /// Returns this host's attachments that match `term` in any field.
-    pub fn find_local_attachments(
+    pub fn search_local_attachments_by_term(
         &self,
         term: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let records = self.registry()?.attachments()?.records;
 
-        let mut interfaces = add_peer_views(records);
+        let mut interfaces = add_records_for_veth_peer_ends(records);
         interfaces.retain(|interface| matches_any_field(interface, term));
         Ok(interfaces)
     }
 
     /// Returns the other hosts' attachments whose address, network or tenant is `term`. Reads the
     /// records of all hosts.
-    pub fn find_remote_attachments(
+    pub fn search_other_hosts_attachments(
         &self,
         term: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let mut records = self.registry()?.read_all_hosts_records()?.attachments.records;
         records.retain(|record| record.owner.host != self.host);
 
-        let mut interfaces = add_peer_views(records);
-        interfaces.retain(|interface| matches_across_hosts(interface, term));
+        let mut interfaces = add_records_for_veth_peer_ends(records);
+        interfaces.retain(|interface| matches_ip_network_or_tenant(interface, term));
         Ok(interfaces)
     }
 
     /// Reinterprets a target as a search term, such as a network or an alias. Returns `None` if the
     /// target is not a bare name, has attachments, or is the name of a container.
-    pub fn unknown_target_as_listed_name(
+    pub fn unknown_target_to_search_term(
         &self,
         target: &Target,
     ) -> Result<Option<AttachmentSearchTerm>> {
@@ -66,7 +66,7 @@ impl Context {
             return error;
         }
 
-        match self.find_owner_of_name(target) {
+        match self.find_target_by_address_or_alias(target) {
             Some(owner) if owner != *target => error
                 .with_hint(format!("`{target}` belongs to `{owner}`: specify that as the target")),
             _ => error,
@@ -75,10 +75,10 @@ impl Context {
 
     /// Returns the target of the first local interface that `name` identifies, or is a name or
     /// alias of. Returns `None` also if the records cannot be read.
-    fn find_owner_of_name(&self, name: &Target) -> Option<Target> {
+    fn find_target_by_address_or_alias(&self, name: &Target) -> Option<Target> {
         let term = AttachmentSearchTerm::from_target(name)?;
-        for interface in self.find_local_attachments(&term).ok()? {
-            if identifies_one_interface(&interface, &term)
+        for interface in self.search_local_attachments_by_term(&term).ok()? {
+            if matches_ip_mac_or_veth_name(&interface, &term)
                 || matches_name_or_alias(&interface, name)
             {
                 return Some(interface.owner.target);
@@ -94,7 +94,8 @@ impl Context {
         let target = self.recorded_target_name(target)?;
         let mut interfaces = registry.attachment_list_of_target(&target)?.records;
         let pairs = registry.attachments_with_peer_in(&target)?;
-        interfaces.extend(pairs.iter().filter_map(AttachmentRecord::peer_view));
+        interfaces
+            .extend(pairs.iter().filter_map(AttachmentRecord::attachment_seen_from_veth_peer));
         Ok(interfaces)
     }
 }
@@ -120,8 +121,8 @@ fn matches_any_field(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> 
 
     is_ifname
         || matches_link(record, text)
-        || identifies_one_interface(record, term)
-        || matches_across_hosts(record, term)
+        || matches_ip_mac_or_veth_name(record, term)
+        || matches_ip_network_or_tenant(record, term)
         || is_published_port()
         || matches_alias(record, text)
 }
@@ -129,7 +130,7 @@ fn matches_any_field(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> 
 /// Returns whether `term` is the attachment's IP address, its MAC, or the name of its veth peer on
 /// the host or in a tenant's router. Each of these identifies one interface, whereas a link or a
 /// network matches everything connected to it.
-pub fn identifies_one_interface(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+pub fn matches_ip_mac_or_veth_name(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
     let text = term.as_str();
     let mut veth_peer_names = record.host_ifname.iter().chain(&record.router_port);
     let is_veth_peer = veth_peer_names.any(|ifname| ifname.as_str() == text);
@@ -140,7 +141,7 @@ pub fn identifies_one_interface(record: &AttachmentRecord, term: &AttachmentSear
 
 /// Returns whether `term` is the attachment's IP address, network or tenant, which mean the same on
 /// all hosts.
-fn matches_across_hosts(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+fn matches_ip_network_or_tenant(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
     let text = term.as_str();
     let network_name = text.trim_prefix("net:");
     let is_network = record.network.iter().any(|network| network.as_str() == network_name);
@@ -164,7 +165,7 @@ fn matches_link(record: &AttachmentRecord, text: &str) -> bool {
         Some(peer) => format!("{}:{}", record.kind, peer.target),
         None => format!("{}:{}", record.kind, record.link),
     };
-    record.link_label() == text || link_with_kind == text
+    record.link_name_for_display() == text || link_with_kind == text
 }
 
 /// Returns whether `text` is an alias of the attachment. The target's own name does not count.
@@ -175,10 +176,10 @@ fn matches_alias(record: &AttachmentRecord, text: &str) -> bool {
 
 /// Returns `records`, with a record for the second end inserted after each veth pair between two
 /// targets.
-fn add_peer_views(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
+fn add_records_for_veth_peer_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
     let mut interfaces = Vec::new();
     for record in records {
-        let peer_view = record.peer_view();
+        let peer_view = record.attachment_seen_from_veth_peer();
         interfaces.push(record);
         interfaces.extend(peer_view);
     }

@@ -31,12 +31,14 @@ impl Context {
 
         // In a network driver call, use the namespace that the engine passed. If it passed none,
         // use the host's namespace: the link stays there for the engine to move.
-        if let Some(call) = self.origin.driver_call()
+        if let Some(call) = self.origin.as_network_driver_call()
             && call.target == *target
         {
             return match &call.sandbox {
-                Some(sandbox) => ResolvedTarget::from_sandbox(target, sandbox, &wait),
-                None => ResolvedTarget::in_host_netns(target),
+                Some(sandbox) => {
+                    ResolvedTarget::from_engine_netns_path_or_pid(target, sandbox, &wait)
+                }
+                None => ResolvedTarget::new_target_in_host_netns(target),
             };
         }
 
@@ -45,8 +47,8 @@ impl Context {
         let while_waiting = || self.records.preopen_embedded_store();
         match ResolvedTarget::resolve(target, &connect_engine, &wait, &while_waiting) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
-                let sandbox = self.find_recorded_sandbox(target).ok_or(error)?;
-                ResolvedTarget::from_sandbox(target, &sandbox, &wait)
+                let sandbox = self.find_recorded_netns_path_or_pid(target).ok_or(error)?;
+                ResolvedTarget::from_engine_netns_path_or_pid(target, &sandbox, &wait)
             }
             result => result,
         }
@@ -54,7 +56,7 @@ impl Context {
 
     /// Returns the namespace path or PID that an engine passed for a container, from the
     /// container's records. Returns `None` also if the records cannot be read.
-    fn find_recorded_sandbox(&self, target: &Target) -> Option<Target> {
+    fn find_recorded_netns_path_or_pid(&self, target: &Target) -> Option<Target> {
         if !self.records.store_exists() || !matches!(target, Target::Container(_)) {
             return None;
         }
@@ -73,7 +75,7 @@ impl Context {
         };
 
         // A hook never switches engines: it can read only the files of the engine that runs it.
-        let is_in_hook = self.origin.blocks_engine_api();
+        let is_in_hook = self.origin.is_engine_api_blocked_by_hook();
         if is_in_hook {
             return default_engine;
         }
@@ -123,7 +125,8 @@ impl Context {
             self.warn_container_named_host();
         }
 
-        let target = self.resolve_compose_service(&arg.clone().into_target_as_container())?;
+        let target =
+            self.resolve_compose_service(&arg.clone().into_target_with_host_as_container_name())?;
         // `host@NAME` is another way to write this host, if NAME is this host's name.
         let is_this_host = target.to_stored_text().strip_prefix("host@") == Some(&self.host);
         Ok(if is_this_host { Target::Host } else { target })
@@ -138,7 +141,9 @@ impl Context {
 
     pub fn has_container_named_host(&self) -> Result<bool> {
         let registry = self.registry()?;
-        if registry.target_has_attachments(&TargetArg::HostWord.into_target_as_container())? {
+        if registry.target_has_attachments(
+            &TargetArg::HostWord.into_target_with_host_as_container_name(),
+        )? {
             return Ok(true);
         }
 
@@ -197,7 +202,10 @@ impl Context {
 
     /// Returns the name under which a resolved target is recorded, which differs from its current
     /// name if its container was renamed.
-    pub fn recorded_name_of_resolved(&self, resolved_target: &ResolvedTarget) -> Result<Target> {
+    pub fn find_name_target_is_recorded_under(
+        &self,
+        resolved_target: &ResolvedTarget,
+    ) -> Result<Target> {
         let target = &resolved_target.target;
         // No record has the container's current name, so the container may have been attached under
         // an earlier one.

@@ -19,10 +19,10 @@ use netpipe_sys::process;
 /// Moves this process into the target's network namespace and a private mount namespace. Returns
 /// warnings.
 pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
-    enter_resolved_netns(&resolve_target_of_program(ctx, target)?)
+    enter_resolved_netns(&resolve_exec_target(ctx, target)?)
 }
 
-pub fn resolve_target_of_program(ctx: &Context, target: &Target) -> Result<ResolvedTarget> {
+pub fn resolve_exec_target(ctx: &Context, target: &Target) -> Result<ResolvedTarget> {
     with_error_context(&format_error_context(target), || {
         resolve_target_or_replica(ctx, target)
             .map_err(|error| add_start_or_spelling_hint(ctx, target, error))
@@ -53,11 +53,11 @@ pub fn run_program_in_netns(
     resolved_target: &ResolvedTarget,
     command: &[OsString],
 ) -> Result<ExitStatus> {
-    let (program, arguments) = split_command(command)?;
+    let (program, arguments) = split_program_and_arguments(command)?;
     let enter_and_run = || -> Result<_> {
         let warnings = enter_resolved_netns(resolved_target)?;
         let status = Command::new(program).args(arguments).status();
-        Ok((warnings, status.map_err(|error| not_run_error(program, error))?))
+        Ok((warnings, status.map_err(|error| program_exec_error(program, error))?))
     };
 
     let joined = thread::scope(|scope| {
@@ -106,20 +106,20 @@ fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> E
 /// Executes the program in place of this process. Returns only on failure, with the shell's status:
 /// 127 if there is no such program, 126 if it cannot be run.
 pub fn exec_program(command: &[OsString]) -> Error {
-    match split_command(command) {
+    match split_program_and_arguments(command) {
         Ok((program, arguments)) => {
-            not_run_error(program, process::exec_program(program, arguments))
+            program_exec_error(program, process::exec_program(program, arguments))
         }
         Err(error) => error,
     }
 }
 
-fn split_command(command: &[OsString]) -> Result<(&OsString, &[OsString])> {
+fn split_program_and_arguments(command: &[OsString]) -> Result<(&OsString, &[OsString])> {
     let parts = command.split_first();
     parts.ok_or_else(|| Error::usage("no program is specified"))
 }
 
-fn not_run_error(program: &OsStr, error: io::Error) -> Error {
+fn program_exec_error(program: &OsStr, error: io::Error) -> Error {
     let name = program.to_string_lossy();
     let name = name.escape_debug();
     match error.kind() {

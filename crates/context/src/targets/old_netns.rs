@@ -6,7 +6,7 @@
 //! The name no longer leads to the old namespace, so it is found by the recorded cookie.
 
 use crate::Context;
-use crate::undo::first_failed_step_error;
+use crate::undo::fail_with_first_step_error;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_exec::Executor;
 use netpipe_plan::teardown;
@@ -31,7 +31,7 @@ pub fn find_netns_with_stale_link(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<OldNetns>> {
-    if is_removed_in_another_way(record) || !has_cookie_from_this_boot(ctx, record)? {
+    if needs_no_cleanup_in_old_netns(record) || !has_netns_cookie_from_this_boot(ctx, record)? {
         return Ok(None);
     }
     let Some(netns) = open_netns_by_cookie(ctx, record.netns_cookie) else {
@@ -54,27 +54,27 @@ pub fn delete_stale_link(ctx: &Context, record: &AttachmentRecord) -> Result<()>
 
     let mut host_netlink = ctx.open_host_netlink()?;
     let target_side = Some((&old_netns.netns, &mut old_netns.netlink));
-    first_failed_step_error(
+    fail_with_first_step_error(
         Executor::new(&mut host_netlink, target_side, &ctx.interrupt)
-            .run_steps_best_effort(&teardown::detach_link_steps(record)?),
+            .run_steps_best_effort(&teardown::plan_removing_attachment_link(record)?),
     )
 }
 
 /// Returns whether the link needs no cleanup inside the old namespace. A veth pair is deleted
 /// through its other end. A moved NIC returns to the host when that namespace is deleted.
-fn is_removed_in_another_way(record: &AttachmentRecord) -> bool {
+fn needs_no_cleanup_in_old_netns(record: &AttachmentRecord) -> bool {
     let has_host_end = record.host_end().is_ok();
     has_host_end || matches!(record.kind, LinkKind::Phys | LinkKind::Veth)
 }
 
 /// Returns whether the record's cookie can identify a namespace. Cookies repeat after a reboot.
-fn has_cookie_from_this_boot(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn has_netns_cookie_from_this_boot(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let is_from_this_boot = record.boot_id == ctx.boot_id()?;
     Ok(is_from_this_boot && record.netns_cookie != UNKNOWN_COOKIE)
 }
 
 fn open_netns_by_cookie(ctx: &Context, cookie: u64) -> Option<Netns> {
-    let path = ctx.find_netns_path(cookie)?;
+    let path = ctx.find_netns_path_by_cookie(cookie)?;
     let netns = Netns::open(&path).ok()?;
 
     // Check the cookie again, because the path may refer to another namespace by now.

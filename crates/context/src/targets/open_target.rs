@@ -45,13 +45,13 @@ impl<'a> OpenTarget<'a> {
         resolved_target: &'a ResolvedTarget,
         sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (mut netns_state, target_netlink) = if ctx.origin.leaves_link_on_host() {
+        let (mut netns_state, target_netlink) = if ctx.origin.is_link_left_on_host_for_engine() {
             (build_placeholder_netns_snapshot(ctx, sysctl_keys)?, ctx.open_host_netlink()?)
         } else {
             NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?
         };
         if let Some(starting) = ctx.origin.starting_container() {
-            netns_state.reserve_engine_ifnames(starting.container.networks);
+            netns_state.add_placeholder_eth_links_to_snapshot(starting.container.networks);
         }
 
         Ok(Self {
@@ -101,14 +101,14 @@ impl OpenVethPeerTarget {
     ) -> Result<Self> {
         let (netns_state, netlink) = NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?;
         Ok(Self {
-            exec_prefix: resolved_target.nsenter_prefix(),
+            exec_prefix: resolved_target.build_nsenter_command_prefix(),
             resolved_target,
             netns_state,
             netlink,
         })
     }
 
-    pub fn open_for_request(
+    pub fn open_for_new_pair(
         resolved_target: ResolvedTarget,
         addresses: &[StaticAddress],
     ) -> Result<Self> {
@@ -130,7 +130,7 @@ impl OpenVethPeerTarget {
     /// Opens the peer target of a recorded veth pair. Returns `None` if the record is not for a
     /// veth pair between two targets.
     pub fn open_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
-        let Some(peer) = record.peer_view() else {
+        let Some(peer) = record.attachment_seen_from_veth_peer() else {
             return Ok(None);
         };
 

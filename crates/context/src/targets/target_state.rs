@@ -109,7 +109,7 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
     // If an engine has supplied the namespace, as it does when it calls netpipe as a plugin, check
     // that namespace instead of asking the engine.
     if let Some(sandbox) = &record.sandbox {
-        return query_by_sandbox_netns(ctx, record, sandbox);
+        return query_state_by_engine_supplied_netns(ctx, record, sandbox);
     }
 
     match &record.owner.target {
@@ -139,22 +139,23 @@ pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Resu
 
 /// Queries the state of a container whose namespace the engine supplied. After a restart, the
 /// container has a different namespace.
-fn query_by_sandbox_netns(
+fn query_state_by_engine_supplied_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     sandbox: &Target,
 ) -> Result<TargetState> {
     let wait = ContainerWaitOptions::default();
-    let resolved_target = match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
-        Ok(resolved_target) => resolved_target,
-        // The sandbox no longer leads to a usable namespace. That means "gone" unless the namespace
-        // turns up under another path.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
-            reject_if_netns_exists_elsewhere(ctx, record, sandbox)?;
-            return Ok(TargetState::Gone(error.to_string()));
-        }
-        Err(error) => return Err(error),
-    };
+    let resolved_target =
+        match ResolvedTarget::from_engine_netns_path_or_pid(&record.owner.target, sandbox, &wait) {
+            Ok(resolved_target) => resolved_target,
+            // The sandbox no longer leads to a usable namespace. That means "gone" unless the namespace
+            // turns up under another path.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
+                reject_if_netns_exists_elsewhere(ctx, record, sandbox)?;
+                return Ok(TargetState::Gone(error.to_string()));
+            }
+            Err(error) => return Err(error),
+        };
 
     if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
         Ok(TargetState::Here(Box::new(resolved_target)))
@@ -171,7 +172,7 @@ fn reject_if_netns_exists_elsewhere(
     sandbox: &Target,
 ) -> Result<()> {
     let is_from_this_boot = record.boot_id == ctx.boot_id()?;
-    if is_from_this_boot && ctx.find_netns_path(record.netns_cookie).is_some() {
+    if is_from_this_boot && ctx.find_netns_path_by_cookie(record.netns_cookie).is_some() {
         return Err(Error::failed(format!("its network namespace exists, but not at `{sandbox}`")));
     }
     Ok(())
@@ -193,9 +194,10 @@ fn query_container_state(
     }
 
     // The recorded container has been removed, but a new one may have taken its name.
-    let replacement = find_replacement_by_name(ctx, record, &mut engine, metadata_dir, name)?;
+    let replacement =
+        find_recreated_container_by_name(ctx, record, &mut engine, metadata_dir, name)?;
     if let Some(container) = replacement {
-        return classify_replacement(ctx, record, &mut engine, container);
+        return classify_recreated_container(ctx, record, &mut engine, container);
     }
 
     // Neither the recorded container nor a replacement exists. Believe that only if the engine's
@@ -224,7 +226,7 @@ fn find_recorded_container(
     Ok(container)
 }
 
-fn find_replacement_by_name(
+fn find_recreated_container_by_name(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
@@ -307,7 +309,7 @@ fn classify_running_or_stopped(
 ///   in a hook.
 /// - It does not run, and is an update of a Compose service: `Stopped`, which keeps the record.
 /// - It does not run otherwise, or just its ID matches the name: `Gone`.
-fn classify_replacement(
+fn classify_recreated_container(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
@@ -315,21 +317,22 @@ fn classify_replacement(
 ) -> Result<TargetState> {
     // `at_start` is set if the removed container requested the link itself, through its start hook.
     let was_requested_at_start = record.at_start.is_some();
-    let is_compose_update = has_recorded_name(record, &replacement)
+    let is_compose_update = container_name_matches_record(record, &replacement)
         && !was_requested_at_start
         && replacement.compose_identity().is_some();
 
-    let mut resolved_target = match resolve_replacement(ctx, record, engine, replacement) {
-        Ok(resolved_target) => resolved_target,
-        Err(error) if leaves_state_unknown(&error) => return Err(error),
-        // Keep the record: a Compose service may crash after an update, and no hook runs for the
-        // next update.
-        Err(_) if is_compose_update => return Ok(TargetState::Stopped),
-        Err(_) => {
-            let reason = "another container has its name now, and is not running: start it";
-            return Ok(TargetState::Gone(reason.into()));
-        }
-    };
+    let mut resolved_target =
+        match resolve_recreated_container_netns(ctx, record, engine, replacement) {
+            Ok(resolved_target) => resolved_target,
+            Err(error) if is_interrupted_or_unreachable_error(&error) => return Err(error),
+            // Keep the record: a Compose service may crash after an update, and no hook runs for the
+            // next update.
+            Err(_) if is_compose_update => return Ok(TargetState::Stopped),
+            Err(_) => {
+                let reason = "another container has its name now, and is not running: start it";
+                return Ok(TargetState::Gone(reason.into()));
+            }
+        };
 
     // Had the new container requested this link too, its start hook would have taken over the
     // record. So outside a hook, treat the recorded target as removed.
@@ -344,13 +347,13 @@ fn classify_replacement(
 }
 
 /// Finds the replacement's namespace. Fails unless it runs under the record's name.
-fn resolve_replacement(
+fn resolve_recreated_container_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
     replacement: Container,
 ) -> Result<ResolvedTarget> {
-    if !has_recorded_name(record, &replacement) {
+    if !container_name_matches_record(record, &replacement) {
         return Err(Error::not_found("it is not running"));
     }
     ResolvedTarget::from_container(engine, replacement, &ctx.interrupt)
@@ -358,12 +361,12 @@ fn resolve_replacement(
 
 /// Returns whether `container` has the name of the record's target. A lookup by name does not
 /// guarantee that, because it also matches IDs and ID prefixes.
-fn has_recorded_name(record: &AttachmentRecord, container: &Container) -> bool {
+fn container_name_matches_record(record: &AttachmentRecord, container: &Container) -> bool {
     matches!(&record.owner.target, Target::Container(name) if *name == container.name)
 }
 
 /// Returns whether `error` says nothing about the container, because the query did not complete.
-fn leaves_state_unknown(error: &Error) -> bool {
+fn is_interrupted_or_unreachable_error(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Interrupted(_) | ErrorKind::Unreachable)
 }
 
@@ -384,7 +387,7 @@ fn reject_not_found_from_wrong_engine(
             ))
             .with_hint("start it, or pass --engine if it has another socket now"))
         }
-        None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
+        None if host_veth_end_exists(ctx, record)? => Err(Error::failed(format!(
             "the engine at {queried_socket} has no such container, but its link for `{}` still \
              exists, and the record does not name the engine",
             record.owner.ifname
@@ -409,7 +412,7 @@ fn reject_if_engine_lost_data(
     // skipped while the engine is waiting for netpipe.
     let reason = if is_container_evidently_running(ctx, record)? {
         "its processes still run"
-    } else if !ctx.origin.blocks_engine_api()
+    } else if !ctx.origin.is_engine_api_blocked_by_hook()
         && engine.query_info(&ctx.interrupt).is_ok_and(|info| info.has_no_images_or_containers())
     {
         "it has no images and no containers at all, as with an empty data directory"
@@ -434,7 +437,7 @@ fn is_container_evidently_running(ctx: &Context, record: &AttachmentRecord) -> R
     };
     // Some kinds of link have no host end, and then its absence proves nothing.
     let should_have_host_end = record.host_end().is_ok();
-    if should_have_host_end && !host_end_exists(ctx, record)? {
+    if should_have_host_end && !host_veth_end_exists(ctx, record)? {
         return Ok(false);
     }
     if record.boot_id != ctx.boot_id()? {
@@ -449,7 +452,7 @@ fn is_container_evidently_running(ctx: &Context, record: &AttachmentRecord) -> R
 /// Reads /proc/PID/cgroup of the first process that is found in the namespace with this cookie.
 /// Returns `None` if the namespace is not found, or is found by its name and not through a process.
 fn read_cgroups_of_process_in_netns(ctx: &Context, cookie: u64) -> Option<String> {
-    let netns_path = ctx.find_netns_path(cookie)?;
+    let netns_path = ctx.find_netns_path_by_cookie(cookie)?;
     // For a path of the form /proc/PID/ns/net, the grandparent is the process's directory.
     let process_dir = netns_path.parent()?.parent()?;
     std::fs::read_to_string(process_dir.join("cgroup")).ok()
@@ -457,7 +460,7 @@ fn read_cgroups_of_process_in_netns(ctx: &Context, cookie: u64) -> Option<String
 
 /// Returns whether the attachment's host end still exists, which proves that the namespace of the
 /// veth's other end exists too.
-fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn host_veth_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
@@ -476,7 +479,7 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
     let start_timeout = None;
     let resolved_target = match ctx.resolve_target(target, start_timeout) {
         Ok(resolved_target) => resolved_target,
-        Err(error) if proves_target_gone(record, &error)? => {
+        Err(error) if does_error_prove_target_gone(record, &error)? => {
             return Ok(TargetState::Gone(error.to_string()));
         }
         Err(error) => return Err(error),
@@ -494,7 +497,7 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
     })
 }
 
-fn proves_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> {
+fn does_error_prove_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> {
     if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? {
         // The target is in the host's own namespace. For a PID, this means that a host process has
         // reused the PID. For any other target, it means that netpipe is not running where the

@@ -229,7 +229,7 @@ fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
     words.flat_map(u16::to_be_bytes).collect()
 }
 
-fn response_flags(query_flags: u16, code: u16) -> u16 {
+fn build_response_header_flags(query_flags: u16, code: u16) -> u16 {
     let copied_from_query = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
     flag::RESPONSE
         | flag::RECURSION_AVAILABLE
@@ -254,7 +254,7 @@ fn build_response_opt_record(
 
 /// Builds a header-only response, for a query whose question cannot be parsed.
 pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
-    let flags = response_flags(read_header_flags(query)?, code);
+    let flags = build_response_header_flags(read_header_flags(query)?, code);
     Some(encode_header(read_u16(query, ID_OFFSET)?, flags, [0; 4]))
 }
 
@@ -278,7 +278,7 @@ impl<'m> DnsMessage<'m> {
     fn parse_records(&mut self) -> Option<()> {
         for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
-                let start = self.end_offset();
+                let start = self.message_end_offset();
                 // The fixed fields are the type, the class, the TTL and the data length.
                 let fixed_fields_start = find_name_end(self.bytes, start, Compression::Allowed)?;
                 let data_length =
@@ -297,13 +297,13 @@ impl<'m> DnsMessage<'m> {
         Some(())
     }
 
-    fn end_offset(&self) -> usize {
+    fn message_end_offset(&self) -> usize {
         self.records.last().map_or(self.question_end, |last| last.span.end)
     }
 
     /// Returns the message's bytes, without anything that follows its last complete record.
     pub fn bytes(&self) -> &'m [u8] {
-        &self.bytes[..self.end_offset()]
+        &self.bytes[..self.message_end_offset()]
     }
 
     fn u16_at(&self, offset: usize) -> u16 {
@@ -359,14 +359,16 @@ impl<'m> DnsMessage<'m> {
     /// Records of other names are ignored. A server may send them too, but their addresses must not
     /// be opened in the firewall for a container with an outbound access list.
     pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
-        let answers = self.decode_records_in(Section::Answer);
-        let additional = self.decode_records_in(Section::Additional);
+        let answers = self.decode_records_in_section(Section::Answer);
+        let additional = self.decode_records_in_section(Section::Additional);
 
         let qname = self.qname_bytes().to_ascii_lowercase();
         let cname_chain = self.follow_cnames(&qname, &answers);
         let final_name = cname_chain.last().unwrap_or(&qname);
         let final_records = || answers.iter().filter(|record| record.owner == *final_name);
-        let targets = Vec::from_iter(final_records().filter_map(|record| self.target_name(record)));
+        let targets = Vec::from_iter(
+            final_records().filter_map(|record| self.decode_mx_srv_or_svcb_target(record)),
+        );
 
         // A server puts the addresses of those hosts in the additional section.
         let target_records = additional.iter().filter(|record| targets.contains(&record.owner));
@@ -382,7 +384,7 @@ impl<'m> DnsMessage<'m> {
         (names.collect(), data.collect())
     }
 
-    fn decode_records_in(&self, section: Section) -> Vec<DecodedRecord> {
+    fn decode_records_in_section(&self, section: Section) -> Vec<DecodedRecord> {
         let decode = |record: &ResourceRecordSpan| {
             let fixed_fields_start =
                 find_name_end(self.bytes, record.span.start, Compression::Allowed)?;
@@ -414,7 +416,7 @@ impl<'m> DnsMessage<'m> {
 
     /// Returns the host that an MX, SRV, SVCB or HTTPS record names, if the question asks for
     /// records of that type.
-    fn target_name(&self, record: &DecodedRecord) -> Option<Vec<u8>> {
+    fn decode_mx_srv_or_svcb_target(&self, record: &DecodedRecord) -> Option<Vec<u8>> {
         if record.kind != self.qtype() {
             return None;
         }
@@ -508,8 +510,11 @@ impl<'m> DnsMessage<'m> {
             .map(|query_opt| build_response_opt_record(query_opt, code));
 
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
-        let mut bytes =
-            encode_header(self.id(), response_flags(self.flags(), code) | extra_flags, counts);
+        let mut bytes = encode_header(
+            self.id(),
+            build_response_header_flags(self.flags(), code) | extra_flags,
+            counts,
+        );
         bytes.extend(self.question_bytes());
         bytes.extend(answers.iter().chain(authority).flatten());
         bytes.extend(opt.iter().flatten());
@@ -538,7 +543,7 @@ impl<'m> DnsMessage<'m> {
 
         let response =
             DnsMessage::parse(&bytes).filter(|response| response.has_same_question(self))?;
-        Some((response.classify_response(), bytes))
+        Some((response.rate_upstream_response_quality(), bytes))
     }
 
     fn has_same_question(&self, other: &DnsMessage<'_>) -> bool {
@@ -546,7 +551,7 @@ impl<'m> DnsMessage<'m> {
             && (self.qtype(), self.qclass()) == (other.qtype(), other.qclass())
     }
 
-    pub fn classify_response(&self) -> UpstreamResponseQuality {
+    pub fn rate_upstream_response_quality(&self) -> UpstreamResponseQuality {
         let has_records_in = |section| self.records.iter().any(|record| record.section == section);
         match self.flags() & flag::RCODE_MASK {
             rcode::NOERROR | rcode::NXDOMAIN
@@ -571,7 +576,11 @@ impl<'m> DnsMessage<'m> {
     ///
     /// Sets the query's ID and its spelling of the name, and truncates to the size that the client
     /// accepts.
-    pub fn adapt_response_to_query(&self, response: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
+    pub fn fit_response_id_and_size_to_query(
+        &self,
+        response: &[u8],
+        by_tcp: bool,
+    ) -> Option<Vec<u8>> {
         let response =
             DnsMessage::parse(response).filter(|response| response.has_same_question(self))?;
         // Over TCP, the limit is that of the 16-bit length field. Over UDP, it is the size in the
@@ -583,7 +592,7 @@ impl<'m> DnsMessage<'m> {
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
 
-        let mut bytes = if response.is_complete && response.end_offset() <= max_size {
+        let mut bytes = if response.is_complete && response.message_end_offset() <= max_size {
             response.bytes().to_vec()
         } else {
             response.truncated_copy(max_size)

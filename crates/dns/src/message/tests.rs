@@ -116,7 +116,7 @@ fn an_answer_is_cut_to_the_size_of_its_client() {
         let bytes = build_query("example.test", 1, size);
         let query = DnsMessage::parse(&bytes).unwrap();
         let full = query.build_response(rcode::NOERROR, 0, &sample_a_records(255), &[]);
-        let adapted = query.adapt_response_to_query(&full, by_tcp).unwrap();
+        let adapted = query.fit_response_id_and_size_to_query(&full, by_tcp).unwrap();
 
         let response = Packet::parse(&adapted).unwrap();
         assert_eq!(response.answers.len(), count, "{size:?}");

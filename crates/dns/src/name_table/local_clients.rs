@@ -101,7 +101,7 @@ impl NameTable {
         candidates.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
-    pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
+    pub fn quota_key_for_client_address(&self, address: IpAddr) -> ClientQuotaKey {
         if self.servers.iter().any(|(_, server)| server.ip() == address) {
             return ClientQuotaKey::Host;
         }

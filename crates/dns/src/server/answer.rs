@@ -62,12 +62,12 @@ impl DnsServer {
         listener: &DnsListenerLocation,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
-        if !self.is_client_served(query_bytes, client_info.address, listener).await {
+        if !self.should_respond_to_client(query_bytes, client_info.address, listener).await {
             return None;
         }
 
         let mut action = self.choose_query_action(query_bytes, client_info, listener)?;
-        if action.is_refusal() {
+        if action.is_denied_by_outbound_list() {
             // Refresh before refusing: the name may belong to a new container, or be in a new
             // outbound list.
             self.names.refresh().await;
@@ -80,7 +80,7 @@ impl DnsServer {
 
     /// Returns whether to respond to the client at `address`. Other machines on the segment are
     /// ignored, because they have their own DNS servers, unless the segment is a tenant's.
-    async fn is_client_served(
+    async fn should_respond_to_client(
         &self,
         query_bytes: &[u8],
         address: IpAddr,
@@ -119,16 +119,16 @@ impl DnsServer {
             view,
         };
 
-        let decision = self.decide_from_local_names(&lookup);
+        let decision = self.answer_locally_and_remember_name(&lookup);
         if decision != DnsQueryDecision::Forward {
             self.record_answer_in_history(&lookup, &policy);
         }
-        self.decision_to_action(decision, &lookup, policy)
+        self.apply_outbound_policy_to_decision(decision, &lookup, policy)
     }
 
     /// Answers from netpipe's own names. Also remembers an answered name, so that it is not
     /// forwarded to a public server after its container has stopped.
-    fn decide_from_local_names(&self, lookup: &LocalLookup<'_>) -> DnsQueryDecision {
+    fn answer_locally_and_remember_name(&self, lookup: &LocalLookup<'_>) -> DnsQueryDecision {
         // A tenant's looped-back query seems to come from the host. Answering it from the host's
         // view would show the tenant names from outside the tenant, so forward it again.
         let is_from_host = lookup.client.quota_key == ClientQuotaKey::Host;
@@ -141,14 +141,14 @@ impl DnsServer {
         let name = crate::lowercase_qname(lookup.query_bytes);
         let mut reserved = lock_ignoring_poison(&self.reserved);
         if decision == DnsQueryDecision::Forward {
-            return self.forward_unless_reserved(lookup, &reserved, &name);
+            return self.decide_forwarding_unless_name_reserved(lookup, &reserved, &name);
         }
 
         reserved.record_answered_name(&lookup.view, &name);
-        limit_docker_to_client_subnets(decision, lookup)
+        limit_docker_override_to_own_subnets(decision, lookup)
     }
 
-    fn forward_unless_reserved(
+    fn decide_forwarding_unless_name_reserved(
         &self,
         lookup: &LocalLookup<'_>,
         reserved: &NeverForwardedNames,
@@ -157,7 +157,7 @@ impl DnsServer {
         // Until the networks have been loaded, the client's tenant is unknown. So fail for a name
         // that is reserved in any tenant.
         let are_networks_loaded = lookup.state.has_networks;
-        if !are_networks_loaded && reserved.may_be_reserved(name) {
+        if !are_networks_loaded && reserved.may_be_reserved_in_any_tenant(name) {
             return match crate::build_servfail_response(lookup.query_bytes) {
                 Some(failure) => DnsQueryDecision::Answer(failure),
                 None => DnsQueryDecision::Nothing,
@@ -165,7 +165,11 @@ impl DnsServer {
         }
 
         if let Some(query) = DnsMessage::parse(lookup.query_bytes)
-            && reserved.is_reserved_for_client(&lookup.view, name, read_host_search_domains)
+            && reserved.must_not_forward_name_for_client(
+                &lookup.view,
+                name,
+                read_host_search_domains,
+            )
         {
             return self.answer_reserved_name(lookup, &query, name);
         }
@@ -198,7 +202,10 @@ impl DnsServer {
         let is_any_container_starting = lookup.state.starting > 0;
         let include_netpipe_subnets = is_any_container_starting
             && !name.starts_with("tasks.")
-            && !lookup.view.name_tables().any(|names| names.is_withheld(name));
+            && !lookup
+                .view
+                .name_tables()
+                .any(|names| names.is_engine_name_owned_by_other_host(name));
         let subnets = container.read_connected_subnets(include_netpipe_subnets);
         if subnets.is_empty() {
             DnsQueryDecision::Answer(local_answer)
@@ -218,7 +225,7 @@ impl DnsServer {
     }
 
     /// Applies the client's `policy` to a decision. Returns `None` if the query gets no response.
-    fn decision_to_action(
+    fn apply_outbound_policy_to_decision(
         &self,
         decision: DnsQueryDecision,
         lookup: &LocalLookup<'_>,
@@ -234,12 +241,12 @@ impl DnsServer {
                 Some(QueryAction::Send(answer))
             }
             DnsQueryDecision::AfterDocker(answer) => Some(QueryAction::Forward {
-                route: self.build_upstream_route(lookup, &policy),
+                route: self.choose_upstream_servers_for_client(lookup, &policy),
                 local_answer: Some(answer),
             }),
             DnsQueryDecision::UnlessDocker(local_answer, subnets) => {
                 Some(QueryAction::CompareWithDocker {
-                    route: self.build_upstream_route(lookup, &policy),
+                    route: self.choose_upstream_servers_for_client(lookup, &policy),
                     local_answer,
                     subnets,
                 })
@@ -262,7 +269,7 @@ impl DnsServer {
             return crate::build_servfail_response(lookup.query_bytes).map(QueryAction::Send);
         }
 
-        let route = self.build_upstream_route(lookup, &policy);
+        let route = self.choose_upstream_servers_for_client(lookup, &policy);
         if !has_outbound_list(&policy) {
             return Some(QueryAction::Forward { route, local_answer: None });
         }
@@ -273,7 +280,7 @@ impl DnsServer {
         Some(QueryAction::CheckOutboundLists(filtered))
     }
 
-    fn build_upstream_route(
+    fn choose_upstream_servers_for_client(
         &self,
         lookup: &LocalLookup<'_>,
         policy: &OutboundDnsPolicy,
@@ -293,8 +300,11 @@ impl DnsServer {
         // The route lists the places that may be asked: `netns_upstreams` from inside the
         // container's namespace, and the host's own servers if `uses_host_servers` is set. The
         // host's servers are ruled out for an internal network, and by `--dns` servers.
-        let network_upstreams =
-            if has_custom_servers { None } else { self.find_network_upstreams(lookup) };
+        let network_upstreams = if has_custom_servers {
+            None
+        } else {
+            self.find_upstreams_configured_on_network(lookup)
+        };
         let route = ClientUpstreamRoute {
             address,
             quota_key: lookup.client.quota_key,
@@ -313,8 +323,11 @@ impl DnsServer {
         }
     }
 
-    fn find_network_upstreams(&self, lookup: &LocalLookup<'_>) -> Option<NetworkUpstreams> {
-        let listed = lookup.view.find_network_servers(lookup.client_info.address)?;
+    fn find_upstreams_configured_on_network(
+        &self,
+        lookup: &LocalLookup<'_>,
+    ) -> Option<NetworkUpstreams> {
+        let listed = lookup.view.find_client_network_dns_servers(lookup.client_info.address)?;
         let find_netns = || {
             let container = lookup.client.container.as_ref();
             container
@@ -365,9 +378,12 @@ impl DnsServer {
             }
             QueryAction::CompareWithDocker { route, local_answer, subnets } => {
                 let query = DnsMessage::parse(query_bytes)?;
-                let docker_answer =
-                    self.forwarder.query_docker_dns_within_subnets(&subnets, &query, &route).await;
-                adapt_to_client(docker_answer, &query, client_info).or(Some(local_answer))
+                let docker_answer = self
+                    .forwarder
+                    .query_docker_dns_for_ip_in_subnets(&subnets, &query, &route)
+                    .await;
+                fit_answer_id_and_size_to_client(docker_answer, &query, client_info)
+                    .or(Some(local_answer))
             }
         }
     }
@@ -392,7 +408,7 @@ impl DnsServer {
         } else {
             self.forwarder.forward(query, route).await
         };
-        adapt_to_client(upstream_answer, query, client_info).or(fallback_answer)
+        fit_answer_id_and_size_to_client(upstream_answer, query, client_info).or(fallback_answer)
     }
 
     fn answer_from_hosts_file(
@@ -407,7 +423,7 @@ impl DnsServer {
 }
 
 impl QueryAction {
-    fn is_refusal(&self) -> bool {
+    fn is_denied_by_outbound_list(&self) -> bool {
         match self {
             Self::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
             _ => false,
@@ -436,7 +452,7 @@ impl IdentifiedClient {
         }
 
         let container = find_container_by_address(state, names, address, listener.tenant());
-        Self { quota_key: names.quota_key_for(address), container }
+        Self { quota_key: names.quota_key_for_client_address(address), container }
     }
 
     fn outbound_policy(
@@ -464,7 +480,7 @@ impl IdentifiedClient {
             }
         };
         view.with_host_liveness(&state.liveness, &state.excluded_hosts)
-            .with_name_owners(&state.owners)
+            .with_name_owner_history(&state.owners)
     }
 }
 
@@ -491,7 +507,7 @@ fn find_container_by_address(
 
 /// For a container in a tenant, lets Docker override a local answer only with an address in the
 /// container's own subnets: any other address would come from a public server.
-fn limit_docker_to_client_subnets(
+fn limit_docker_override_to_own_subnets(
     decision: DnsQueryDecision,
     lookup: &LocalLookup<'_>,
 ) -> DnsQueryDecision {
@@ -516,10 +532,10 @@ fn has_outbound_list(policy: &OutboundDnsPolicy) -> bool {
 
 /// Gives an upstream server's answer the ID and size that the client expects. Returns `None` if
 /// there is no answer, or if it is for another question.
-fn adapt_to_client(
+fn fit_answer_id_and_size_to_client(
     upstream_answer: Option<Vec<u8>>,
     query: &DnsMessage<'_>,
     client_info: DnsQueryOrigin,
 ) -> Option<Vec<u8>> {
-    query.adapt_response_to_query(&upstream_answer?, client_info.by_tcp)
+    query.fit_response_id_and_size_to_query(&upstream_answer?, client_info.by_tcp)
 }

@@ -74,7 +74,7 @@ impl NameCacheContents {
     }
 
     pub fn container_by_netns_cookie(&self, cookie: u64) -> ContainerDnsAttachments {
-        self.joined.merged_container_view(&self.containers, cookie)
+        self.joined.merge_recorded_and_joined_attachments(&self.containers, cookie)
     }
 
     /// Returns a container's upstream if netpipe should replace Docker's DNS server in its
@@ -155,10 +155,10 @@ impl NameCacheContents {
     fn apply_attachment_change(&mut self, change: &RecordTransition<'_, AttachmentRecord>) {
         for (edit, record) in remove_old_then_add_new_edits(change) {
             self.names.add_or_remove_attachment(edit, record, &self.host);
-            self.owners.record_attachment_names(edit, record);
-            self.update_last_owners(edit, record);
+            self.owners.record_owner_of_attachment_dns_names(edit, record);
+            self.update_last_owners_of_freed_ips(edit, record);
             if self.is_from_this_host_and_boot(record) {
-                self.track_local_container(edit, record);
+                self.add_or_remove_container_attachment(edit, record);
             }
         }
     }
@@ -169,7 +169,7 @@ impl NameCacheContents {
 
     /// Remembers `record` as the last owner of each of its tenant addresses that is now free on
     /// this host, and forgets the last owners of its other tenant addresses.
-    fn update_last_owners(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
+    fn update_last_owners_of_freed_ips(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         let is_local_removal =
             matches!(edit, MapEditKind::Remove) && self.is_from_this_host_and_boot(record);
         for (tenant, ip) in record.tenant_addresses() {
@@ -188,7 +188,7 @@ impl NameCacheContents {
 
     /// Adds a local attachment to its container, or removes it. If Docker has not yet reported the
     /// container, the attachment is merely counted in `starting`.
-    fn track_local_container(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
+    fn add_or_remove_container_attachment(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         if record.awaits_engine_move() {
             match edit {
                 MapEditKind::Add => self.starting += 1,
@@ -237,17 +237,17 @@ impl NameCacheContents {
     /// Replaces all records with the cache's `contents`. The new state is built before the write
     /// lock is taken, so that queries do not wait.
     pub(super) fn replace_all_records(locked_state: &RwLock<Self>, contents: &CacheContents) {
-        let mut new_state = Self::new_with_owner_history(locked_state);
-        new_state.add_listed_records(contents);
+        let mut new_state = Self::new_empty_keeping_owner_history(locked_state);
+        new_state.load_networks_services_and_attachments(contents);
         let agents_prefix = keys::running_agents_prefix();
         let agent_hosts = contents
             .iter_prefix(&agents_prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key));
 
         let mut state = write_lock(locked_state);
-        new_state.carry_over_from(&mut state);
+        new_state.carry_over_runtime_state_from_old(&mut state);
         new_state.liveness.set_present_agents(&agent_hosts.collect(), Instant::now());
-        new_state.report_everything_changed(&state);
+        new_state.notify_all_tenants_and_containers_changed(&state);
         *state = new_state;
     }
 
@@ -255,7 +255,7 @@ impl NameCacheContents {
     ///
     /// The former owners are copied before any record is added, so that adding a record removes the
     /// last owner of an address that is in use again.
-    fn new_with_owner_history(locked_state: &RwLock<Self>) -> Self {
+    fn new_empty_keeping_owner_history(locked_state: &RwLock<Self>) -> Self {
         let mut new_state = {
             let state = read_lock(locked_state);
             Self::new(
@@ -274,7 +274,7 @@ impl NameCacheContents {
         new_state
     }
 
-    fn add_listed_records(&mut self, contents: &CacheContents) {
+    fn load_networks_services_and_attachments(&mut self, contents: &CacheContents) {
         self.has_networks = true;
         for prefix in [
             keys::networks_prefix(),
@@ -289,7 +289,7 @@ impl NameCacheContents {
 
     /// Takes over from `old` what cannot be rebuilt from the records: the hosts' liveness, the
     /// listen addresses, the pending changes, and the handles that other tasks share.
-    fn carry_over_from(&mut self, old: &mut Self) {
+    fn carry_over_runtime_state_from_old(&mut self, old: &mut Self) {
         self.liveness = old.liveness.clone();
         self.names.without_tenant.servers = std::mem::take(&mut old.names.without_tenant.servers);
         self.changed_tenants.append(&mut old.changed_tenants);
@@ -298,7 +298,7 @@ impl NameCacheContents {
         self.joined = old.joined.clone();
     }
 
-    fn report_everything_changed(&mut self, old: &Self) {
+    fn notify_all_tenants_and_containers_changed(&mut self, old: &Self) {
         let old_tenants = old.all_name_tables().filter_map(NameTable::tenant);
         self.changed_tenants.extend(old_tenants.cloned());
         self.tenants_changed.notify_one();

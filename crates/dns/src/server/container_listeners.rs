@@ -54,7 +54,7 @@ struct DivertTable {
 
 impl DivertTable {
     /// Closes the table's socket on a background thread, after `delay`.
-    fn close_after(self, delay: Duration) {
+    fn close_divert_socket_after_delay(self, delay: Duration) {
         close_in_background(Some((self.socket, self.store_guard)), delay);
     }
 }
@@ -76,7 +76,7 @@ pub(super) struct ContainerListeners {
 impl Drop for ContainerListeners {
     fn drop(&mut self) {
         for listener in std::mem::take(&mut self.active).into_values() {
-            listener.divert_table.close_after(Duration::ZERO);
+            listener.divert_table.close_divert_socket_after_delay(Duration::ZERO);
         }
     }
 }
@@ -110,7 +110,7 @@ pub(super) async fn maintain_listeners(
     let mut retries: JoinSet<Attempt> = JoinSet::new();
     loop {
         requeue_postponed_if_networks_loaded(server, &mut postponed);
-        remove_pending_nat_rules(server, listeners, &notices).await;
+        remove_docker_dns_nat_rules_while_idle(server, listeners, &notices).await;
 
         let attempt = tokio::select! {
             Some(notice) = notices.recv() => Attempt { notice, retry_count: 0 },
@@ -120,7 +120,7 @@ pub(super) async fn maintain_listeners(
 
         let cookie = attempt.notice.cookie;
         let retry_count = attempt.retry_count;
-        match handle_notice(server, listeners, attempt).await {
+        match sync_listener_of_changed_container(server, listeners, attempt).await {
             FollowUp::Nothing => {}
             FollowUp::Postpone => postponed.push(cookie),
             FollowUp::Retry => {
@@ -142,7 +142,7 @@ fn requeue_postponed_if_networks_loaded(server: &DnsServer, postponed: &mut Vec<
 
 /// Removes Docker's NAT rules from the pending containers, as long as no notice is waiting. The
 /// removal just makes queries faster, so notices come first.
-async fn remove_pending_nat_rules(
+async fn remove_docker_dns_nat_rules_while_idle(
     server: &DnsServer,
     listeners: &mut ContainerListeners,
     notices: &UnboundedReceiver<ContainerChangeNotice>,
@@ -161,7 +161,7 @@ async fn wait_for_next_attempt(cookie: u64, retry_count: u32) -> Attempt {
     Attempt { notice: ContainerChangeNotice { cookie, reply: None }, retry_count: retry_count + 1 }
 }
 
-async fn handle_notice(
+async fn sync_listener_of_changed_container(
     server: &Arc<DnsServer>,
     listeners: &mut ContainerListeners,
     attempt: Attempt,
@@ -188,7 +188,7 @@ async fn handle_notice(
     // Hide the other name servers only if netpipe does not listen inside the container. `None`
     // restores any that were hidden before.
     let resolv_conf_to_restrict =
-        if is_listening { None } else { find_resolv_conf_to_restrict(server, &container) };
+        if is_listening { None } else { find_resolv_conf_to_hide_fallbacks_in(server, &container) };
     server.fallbacks.set_other_nameservers_hidden(cookie, resolv_conf_to_restrict.as_deref());
     if let Some(reply) = reply {
         let _ = reply.send(is_listening);
@@ -197,17 +197,17 @@ async fn handle_notice(
     if needs_retry(&result, &container) && attempt.retry_count < MAX_RETRIES {
         return FollowUp::Retry;
     }
-    report_final_outcome(server, cookie, &container, result.err());
+    warn_and_unblock_docker_dns_if_failed(server, cookie, &container, result.err());
     FollowUp::Nothing
 }
 
 /// Returns the container's resolv.conf if the name servers other than netpipe's are to be hidden in
 /// it. A container keeps them if it may not use the host's resolvers through netpipe.
-fn find_resolv_conf_to_restrict(
+fn find_resolv_conf_to_hide_fallbacks_in(
     server: &DnsServer,
     container: &ContainerDnsAttachments,
 ) -> Option<PathBuf> {
-    let locator = container.managed_resolv_conf()?;
+    let locator = container.find_netpipe_edited_resolv_conf()?;
     let may_use_host_resolvers =
         NamesVisibleToClient::for_container(&server.names.read_lock(), container)
             .may_use_host_resolvers();
@@ -222,12 +222,12 @@ fn needs_retry(result: &Result<ListenerState>, container: &ContainerDnsAttachmen
     match result {
         Ok(ListenerState::Listening) => false,
         // The container's resolv.conf may not have been written yet.
-        Ok(ListenerState::NotListening) => container.managed_resolv_conf().is_some(),
+        Ok(ListenerState::NotListening) => container.find_netpipe_edited_resolv_conf().is_some(),
         Err(_) => true,
     }
 }
 
-fn report_final_outcome(
+fn warn_and_unblock_docker_dns_if_failed(
     server: &DnsServer,
     cookie: u64,
     container: &ContainerDnsAttachments,
@@ -326,7 +326,7 @@ async fn ensure_listener(
     // Kubernetes nodes.
     let lacks_net_admin =
         pid.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
-    let is_tracked = server.fallbacks.track_netns(cookie, &upstream.path);
+    let is_tracked = server.fallbacks.save_symlink_to_dns_blocked_netns(cookie, &upstream.path);
     if is_tracked && lacks_net_admin {
         listeners.pending_nat_removal.insert(cookie, upstream);
     }
@@ -356,7 +356,7 @@ async fn listen_and_divert_docker_dns(
     // Use a blocking thread: the container's own nftables changes may make this wait.
     let fallbacks = server.fallbacks.clone();
     let open_task = spawn_blocking(move || {
-        upstream.run_in_netns(|| open_descriptors(&fallbacks, cookie, &upstream.path))
+        upstream.run_in_netns(|| inherit_or_create_listener_fds(&fallbacks, cookie, &upstream.path))
     });
     // There are three ways to fail. The outer error means that the thread failed. `None` means that
     // the namespace is gone. The inner error means that the descriptors could not be opened.
@@ -380,7 +380,7 @@ struct ListenerDescriptors {
 
 /// Takes over a container's descriptors from the previous DNS server process, or creates them. Must
 /// run inside the container's namespace.
-fn open_descriptors(
+fn inherit_or_create_listener_fds(
     fallbacks: &FallbackDnsBlockSymlinkDir,
     cookie: u64,
     netns_path: &Path,
@@ -393,7 +393,7 @@ fn open_descriptors(
     // server is blocked, so that the block can always be found and undone.
     let create_table_and_block_docker_dns = || -> Result<OwnedFd> {
         let socket = divert::create_dns_divert_table()?;
-        fallbacks.track_netns(cookie, netns_path);
+        fallbacks.save_symlink_to_dns_blocked_netns(cookie, netns_path);
         fallbacks.run_in_netns(cookie, docker::make_embedded_dns_fail_fast);
         Ok(socket)
     };
@@ -418,7 +418,7 @@ async fn stop_listener(
     let delay = if netns_still_exists { Duration::ZERO } else { SYSTEMD_FD_CLOSE_DELAY };
     let listener = listeners.active.remove(&cookie);
     if let Some(divert_table) = listener.map(|listener| listener.divert_table) {
-        divert_table.close_after(delay);
+        divert_table.close_divert_socket_after_delay(delay);
     }
     close_unused_inherited_sockets(&stored_fd_prefix(cookie));
     Ok(())

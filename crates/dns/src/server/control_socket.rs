@@ -87,22 +87,23 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
         DnsControlRequest::Prepare { tenant, clients, list } => {
             let histories = &server.histories;
             let writer = &server.resolved_ips_writer;
-            for entries in histories.build_resolved_ip_entries(&tenant, &clients, &list) {
+            for entries in histories.build_allow_entries_for_resolved_ips(&tenant, &clients, &list)
+            {
                 let has_record = true;
                 writer.write_entries(&tenant, entries, has_record).await;
             }
             Ok(Reply::Close)
         }
         DnsControlRequest::Follow(cookie) => {
-            let is_listening = endpoints.request_container_listener(cookie).await;
+            let is_listening = endpoints.request_dns_listener_in_container(cookie).await;
             Reply::json(&is_listening)
         }
         DnsControlRequest::Endpoint(id) => {
-            let is_listening = reload_endpoint(server, &endpoints, &id).await;
+            let is_listening = reload_docker_endpoint_from_file(server, &endpoints, &id).await;
             Reply::json(&is_listening)
         }
         DnsControlRequest::FollowAll => {
-            reload_all_containers(server, &endpoints);
+            queue_resync_of_dns_blocked_containers(server, &endpoints);
             Ok(Reply::Close)
         }
         DnsControlRequest::Claim(project, service) => {
@@ -142,16 +143,20 @@ fn list_last_owners_of_freed_addresses(server: &DnsServer) -> io::Result<Reply> 
 
 /// Rereads the state file of the endpoint `id`, and reloads its container. Returns whether the
 /// server now listens inside that container.
-async fn reload_endpoint(server: &DnsServer, endpoints: &JoinedDockerEndpoints, id: &str) -> bool {
+async fn reload_docker_endpoint_from_file(
+    server: &DnsServer,
+    endpoints: &JoinedDockerEndpoints,
+    id: &str,
+) -> bool {
     let file = DockerEndpointFiles::new(&server.settings.state_dir).read(id);
     let Some(cookie) = endpoints.update_endpoint(id, file) else {
         return false;
     };
-    endpoints.request_container_listener(cookie).await
+    endpoints.request_dns_listener_in_container(cookie).await
 }
 
 /// Schedules a reload of every container in which netpipe has blocked or hidden other DNS servers.
-fn reload_all_containers(server: &DnsServer, endpoints: &JoinedDockerEndpoints) {
+fn queue_resync_of_dns_blocked_containers(server: &DnsServer, endpoints: &JoinedDockerEndpoints) {
     for cookie in server.fallbacks.tracked_netns_cookies() {
         endpoints.notify_container_changed(cookie);
     }

@@ -77,7 +77,7 @@ impl DnsForwarder {
         query: &DnsMessage<'_>,
         route: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
-        let mut selection = ServerSelection::all_allowed(route);
+        let mut selection = ServerSelection::select_all_allowed_upstreams(route);
         // An engine's server would ask the host's servers, so it only gets what may be the name of
         // one of its containers.
         if route.network_upstreams.is_some() {
@@ -117,7 +117,7 @@ impl DnsForwarder {
 
     /// Returns the response of Docker's DNS server if it resolves the name to an IPv4 address in
     /// one of `subnets`.
-    pub async fn query_docker_dns_within_subnets(
+    pub async fn query_docker_dns_for_ip_in_subnets(
         &self,
         subnets: &[IpNetwork],
         query: &DnsMessage<'_>,
@@ -173,7 +173,7 @@ impl DnsForwarder {
         query: &DnsMessage<'_>,
         route: &ClientUpstreamRoute,
     ) -> Option<UpstreamResponse> {
-        let selection = ServerSelection::netns_only(route);
+        let selection = ServerSelection::select_only_netns_upstreams(route);
         self.forward_deduplicated(query, route, selection).await
     }
 
@@ -213,7 +213,7 @@ impl DnsForwarder {
 
         // Share a query only with the same client and for the same servers, because other clients
         // may be entitled to other answers.
-        let client = ClientIdentity::from_route(route);
+        let client = ClientIdentity::from_client_upstream_route(route);
         let identical = same_question
             .iter()
             .find(|other| other.client == client && other.selection == selection);
@@ -238,7 +238,7 @@ impl DnsForwarder {
         // Through a tenant's exit, a server on the host itself cannot be used.
         let has_exit = route.router.is_some();
         let resolver_config = match &route.network_upstreams {
-            Some(network) => read_config_for_network(network, has_exit),
+            Some(network) => read_resolver_config_for_network_servers(network, has_exit),
             None if has_exit => UpstreamDnsConfig::read_non_local_servers(),
             None => UpstreamDnsConfig::read(),
         };
@@ -259,20 +259,23 @@ impl DnsForwarder {
         // bridge, and know names that the host's servers do not.
         let may_fall_back = selection.has_host_servers && route.quota_key != ClientQuotaKey::Host;
         if may_fall_back && let Some(bridge_address) = route.server {
-            return attempt.fall_back_to_colocated_server(response, bridge_address).await;
+            return attempt.fall_back_to_other_dns_on_bridge_ip(response, bridge_address).await;
         }
         response
     }
 }
 
-fn read_config_for_network(network: &NetworkUpstreams, has_exit: bool) -> UpstreamDnsConfig {
+fn read_resolver_config_for_network_servers(
+    network: &NetworkUpstreams,
+    has_exit: bool,
+) -> UpstreamDnsConfig {
     let addresses = network.servers.iter();
     let mut config = UpstreamDnsConfig {
         servers: addresses.map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect(),
         ..UpstreamDnsConfig::read()
     };
     if has_exit {
-        config.drop_local_servers(|ip| network.find_near_netns(ip).is_some());
+        config.drop_local_servers(|ip| network.find_netns_to_query_server_from(ip).is_some());
     }
     config
 }
@@ -295,14 +298,14 @@ struct ServerSelection {
 }
 
 impl ServerSelection {
-    fn all_allowed(route: &ClientUpstreamRoute) -> Self {
+    fn select_all_allowed_upstreams(route: &ClientUpstreamRoute) -> Self {
         Self {
             has_netns_servers: route.netns_upstreams.is_some(),
             has_host_servers: route.uses_host_servers,
         }
     }
 
-    fn netns_only(route: &ClientUpstreamRoute) -> Self {
+    fn select_only_netns_upstreams(route: &ClientUpstreamRoute) -> Self {
         Self { has_netns_servers: route.netns_upstreams.is_some(), has_host_servers: false }
     }
 
@@ -343,7 +346,8 @@ impl ServerSelection {
         if self.has_host_servers {
             for &address in &options.servers {
                 let network = route.network_upstreams.as_ref();
-                let near = network.and_then(|network| network.find_near_netns(address.ip()));
+                let near = network
+                    .and_then(|network| network.find_netns_to_query_server_from(address.ip()));
                 servers.push(UpstreamServer { address, netns: near.or(route.router.as_ref()) });
             }
         }
@@ -359,7 +363,7 @@ struct ClientIdentity {
 }
 
 impl ClientIdentity {
-    fn from_route(route: &ClientUpstreamRoute) -> Self {
+    fn from_client_upstream_route(route: &ClientUpstreamRoute) -> Self {
         Self { quota_key: route.quota_key, address: route.address }
     }
 }
@@ -382,7 +386,7 @@ struct InFlightQuery {
 impl InFlightQuery {
     fn new(route: &ClientUpstreamRoute, selection: ServerSelection) -> Self {
         Self {
-            client: ClientIdentity::from_route(route),
+            client: ClientIdentity::from_client_upstream_route(route),
             is_from_tenant: route.is_in_tenant,
             selection,
             // `RandomState` is seeded with the kernel's random bytes, so the ID is unpredictable.

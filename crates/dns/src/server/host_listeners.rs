@@ -158,7 +158,7 @@ impl HostListeners {
         }
 
         let description = "cannot redirect DNS queries";
-        let result = redirect.write_addresses(desired);
+        let result = redirect.replace_ips_in_redirect_nft_sets(desired);
         self.is_redirect_outdated = result.is_err();
         if let Some(text) = raise_or_clear_failure_warning(description, result.err(), RESTART_HINT)
         {

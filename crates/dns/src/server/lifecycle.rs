@@ -64,7 +64,7 @@ pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
 
     loop {
         // Start watching before the checks, so that no later change is missed.
-        let lock_changes = watch_lock_directory(state_dir);
+        let lock_changes = open_lock_directory_watch(state_dir);
         let agent_pid = agent::running_pid(state_dir);
         let is_supervised = is_systemd_service || agent_pid.is_some();
         if is_server_unneeded(server, is_supervised) {
@@ -98,7 +98,7 @@ fn is_server_unneeded(server: &DnsServer, is_supervised: bool) -> bool {
 
 /// Returns a descriptor that becomes readable when a lock file is modified or deleted, or `None` if
 /// the directory cannot be watched. A starting agent writes its PID into its lock file.
-fn watch_lock_directory(state_dir: &Path) -> Option<OwnedFd> {
+fn open_lock_directory_watch(state_dir: &Path) -> Option<OwnedFd> {
     let lock_dir = state_dir.join("locks");
     let inotify = watch::open_directory_watch(&lock_dir).ok()?;
     let events = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE;

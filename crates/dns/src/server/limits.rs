@@ -23,7 +23,7 @@ const UPSTREAM_SOCKET_FD_DIVISOR: u64 = 4;
 /// How many queries of one client are started before the other clients get their turn.
 const QUERIES_PER_CLIENT_BATCH: usize = 16;
 
-fn raise_and_divide_fd_limit(parts: u64) -> usize {
+fn raise_fd_limit_and_return_fraction(parts: u64) -> usize {
     usize::try_from(procfile::raise_fd_limit() / parts).unwrap_or(usize::MAX)
 }
 
@@ -32,7 +32,8 @@ pub fn new_query_quota() -> PerClientQuota<ClientQuotaKey> {
 }
 
 pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
-    let total = raise_and_divide_fd_limit(TCP_CONNECTION_FD_DIVISOR).min(MAX_TOTAL_TCP_CONNECTIONS);
+    let total = raise_fd_limit_and_return_fraction(TCP_CONNECTION_FD_DIVISOR)
+        .min(MAX_TOTAL_TCP_CONNECTIONS);
     PerClientQuota::new(MAX_TCP_CONNECTIONS_PER_CLIENT, total)
 }
 
@@ -41,7 +42,7 @@ pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
 pub fn new_upstream_socket_quota() -> PerClientQuota<ClientQuotaKey> {
     PerClientQuota::new(
         2 * MAX_QUERIES_PER_CLIENT,
-        raise_and_divide_fd_limit(UPSTREAM_SOCKET_FD_DIVISOR).min(MAX_TOTAL_QUERIES),
+        raise_fd_limit_and_return_fraction(UPSTREAM_SOCKET_FD_DIVISOR).min(MAX_TOTAL_QUERIES),
     )
 }
 
@@ -76,7 +77,7 @@ impl<T> FairDatagramQueue<T> {
         }
     }
 
-    pub fn pop_batch(&mut self) -> Vec<(ClientQuotaKey, T)> {
+    pub fn pop_datagram_batch_from_each_client(&mut self) -> Vec<(ClientQuotaKey, T)> {
         let mut batch = Vec::new();
         for (client, queue) in &mut self.by_client {
             let batch_len = QUERIES_PER_CLIENT_BATCH.min(queue.len());
@@ -107,12 +108,12 @@ mod tests {
         assert_eq!(backlog.count, 8 * MAX_QUERIES_PER_CLIENT + 2 * QUERIES_PER_CLIENT_BATCH);
 
         backlog.push(ClientQuotaKey::Host, || ());
-        let batch = backlog.pop_batch();
+        let batch = backlog.pop_datagram_batch_from_each_client();
         assert_eq!(batch.len(), 10 * QUERIES_PER_CLIENT_BATCH + 1);
         assert!(batch.contains(&(ClientQuotaKey::Host, ())));
 
         while !backlog.is_empty() {
-            assert!(!backlog.pop_batch().is_empty());
+            assert!(!backlog.pop_datagram_batch_from_each_client().is_empty());
         }
     }
 }

@@ -128,7 +128,8 @@ pub fn run_dns_server(
 
     // Tokio's sockets must be created inside the runtime.
     let runtime = build_runtime()?;
-    let link_monitor = LinkMonitor::subscribe_with_addresses().or_fail_with(failure_message)?;
+    let link_monitor =
+        LinkMonitor::subscribe_with_addresses().or_fail_with(cannot_serve_dns_message)?;
     let runtime_guard = runtime.enter();
     let (control_listener, _stored_fd_guard) = open_control_socket(&state_dir)?;
 
@@ -150,10 +151,10 @@ pub fn run_dns_server(
     drop(pid_lock);
 
     die_if_signal_received(interrupt);
-    result.unwrap_or_else(|| Err(Error::failed(failure_message())))
+    result.unwrap_or_else(|| Err(Error::failed(cannot_serve_dns_message())))
 }
 
-fn failure_message() -> String {
+fn cannot_serve_dns_message() -> String {
     "cannot serve DNS".to_owned()
 }
 
@@ -169,7 +170,7 @@ fn build_runtime() -> Result<tokio::runtime::Runtime> {
         .enable_all()
         .max_blocking_threads(MAX_BLOCKING_THREADS)
         .build()
-        .or_fail_with(failure_message)
+        .or_fail_with(cannot_serve_dns_message)
 }
 
 /// Inherits the control socket from the previous server, or binds it. The returned guard keeps the
@@ -177,8 +178,8 @@ fn build_runtime() -> Result<tokio::runtime::Runtime> {
 fn open_control_socket(state_dir: &Path) -> Result<(UnixListener, fd_store::StoredFdGuard)> {
     let bind = || control_socket::bind(&agent::dns_socket_path(state_dir));
     let (socket, stored_fd_guard) =
-        fd_store::claim_or_create_fd("socket", bind).or_fail_with(failure_message)?;
-    let listener = UnixListener::from_std(socket.into()).or_fail_with(failure_message)?;
+        fd_store::claim_or_create_fd("socket", bind).or_fail_with(cannot_serve_dns_message)?;
+    let listener = UnixListener::from_std(socket.into()).or_fail_with(cannot_serve_dns_message)?;
     Ok((listener, stored_fd_guard))
 }
 
@@ -329,9 +330,9 @@ impl DnsServer {
         listeners: &Mutex<HostListeners>,
     ) -> Result<()> {
         match reason {
-            ShutdownReason::Stop => self.prepare_handover().await,
+            ShutdownReason::Stop => self.drain_queries_and_keep_sockets().await,
             ShutdownReason::Restart => {
-                self.prepare_handover().await;
+                self.drain_queries_and_keep_sockets().await;
                 return Err(fd_store::reexec_with_stored_fds());
             }
             ShutdownReason::Retire => self.retire(listeners).await,
@@ -340,7 +341,7 @@ impl DnsServer {
     }
 
     /// Finishes the queries that have been read, and keeps the sockets open for the next server.
-    async fn prepare_handover(&self) {
+    async fn drain_queries_and_keep_sockets(&self) {
         self.is_shutting_down.send_replace(true);
         let all_queries_answered = self.is_shutting_down.closed();
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_queries_answered).await;
@@ -416,10 +417,10 @@ impl DnsServer {
         // While the cache has no records yet, the store may be unreachable, so the addresses are
         // read without waiting for it. A timeout of zero selects the host's local copy of the
         // records.
-        let access_mode = if self.names.cache.has_initial_list() {
+        let access_mode = if self.names.cache.has_finished_initial_load() {
             StoreAccessMode::Read
         } else {
-            StoreAccessMode::restore_with_timeout(Duration::ZERO)
+            StoreAccessMode::restore_access_mode_with_timeout(Duration::ZERO)
         };
         let settings = self.settings.clone();
         let list_addresses = move || {

@@ -167,7 +167,7 @@ impl NameCache {
     /// `max_age`. Once the store is back, returns to the cache's records.
     async fn reload_local_attachments(&self, max_age: Duration) {
         let requested_at = Instant::now();
-        self.check_for_known_outage(max_age, requested_at).await;
+        self.update_outage_flag_from_state_dir(max_age, requested_at).await;
 
         let mut source = self.local_source.lock().await;
         let is_store_usable = self.cache.is_current() && !self.cache.is_store_unresponsive();
@@ -191,7 +191,7 @@ impl NameCache {
 
     /// Tells the record cache whether the state directory notes an outage of a remote store. Does
     /// nothing if the last check is recent enough.
-    async fn check_for_known_outage(&self, max_age: Duration, requested_at: Instant) {
+    async fn update_outage_flag_from_state_dir(&self, max_age: Duration, requested_at: Instant) {
         let Some(remote) = &self.settings.remote else {
             return;
         };
@@ -206,7 +206,7 @@ impl NameCache {
     }
 
     fn load_local_attachments_from_cache(&self) {
-        self.cache.read_contents(|contents| {
+        self.cache.with_read_locked_contents(|contents| {
             let mut state = write_lock(&self.names);
             let prefix = keys::one_host_attachments_prefix(&state.host);
             let local_records =
@@ -246,8 +246,11 @@ impl NameCache {
         tenant: Option<&TenantName>,
         client: IpAddr,
     ) -> bool {
-        let quota_key =
-            || self.read_lock().names_for_tenant(tenant).map(|names| names.quota_key_for(client));
+        let quota_key = || {
+            self.read_lock()
+                .names_for_tenant(tenant)
+                .map(|names| names.quota_key_for_client_address(client))
+        };
 
         // These two quota keys mean that no attachment has the client's address.
         let has_no_attachment =

@@ -65,16 +65,16 @@ impl DnsQueryHistories {
                 tenant: attachment.tenant.clone(),
                 addresses: attachment.clients.clone(),
             };
-            let cookie = key.find_current_owner_cookie(state);
+            let cookie = key.find_ip_owner_netns_cookie(state);
 
             // When a container is first seen at these addresses, drop every history whose container
             // is neither the current nor the last user of its addresses.
             let has_new_owner = match histories.get(&key) {
-                Some(entry) => entry.is_known_to_differ_from(cookie),
+                Some(entry) => entry.belongs_to_other_netns(cookie),
                 None => true,
             };
             if has_new_owner {
-                histories.retain(|key, entry| entry.belongs_to_latest_owner(state, key));
+                histories.retain(|key, entry| entry.is_history_of_latest_ip_owner(state, key));
             }
 
             let entry = histories.entry(key).or_default();
@@ -85,7 +85,7 @@ impl DnsQueryHistories {
 
     /// Returns, for each attachment in `subnets`, the entries with which `list` would allow the
     /// addresses that the attachment has already resolved.
-    pub(super) fn build_resolved_ip_entries(
+    pub(super) fn build_allow_entries_for_resolved_ips(
         &self,
         tenant: &TenantName,
         subnets: &[IpNetwork],
@@ -96,7 +96,11 @@ impl DnsQueryHistories {
         let mut entries_by_attachment = Vec::new();
         for (key, entry) in histories.iter() {
             if key.tenant == *tenant && key.addresses.iter().any(is_in_subnets) {
-                entries_by_attachment.push(build_allowed_answers(key, &entry.history, list));
+                entries_by_attachment.push(build_allow_entries_from_history(
+                    key,
+                    &entry.history,
+                    list,
+                ));
             }
         }
         entries_by_attachment
@@ -111,10 +115,10 @@ impl DnsQueryHistories {
         let histories = lock_ignoring_poison(&self.by_attachment);
         let mut reports = Vec::new();
         for (key, entry) in histories.iter() {
-            let Some(policy) = key.find_policy(state) else {
+            let Some(policy) = key.find_outbound_policy_of_ip_owner(state) else {
                 continue;
             };
-            if !policy.attachments.is_empty() && entry.belongs_to_latest_owner(state, key) {
+            if !policy.attachments.is_empty() && entry.is_history_of_latest_ip_owner(state, key) {
                 reports.push(build_report(key, &entry.history, &policy));
             }
         }
@@ -123,22 +127,28 @@ impl DnsQueryHistories {
 }
 
 impl AttachmentKey {
-    fn find_current_owner_cookie(&self, state: &NameCacheContents) -> Option<u64> {
+    fn find_ip_owner_netns_cookie(&self, state: &NameCacheContents) -> Option<u64> {
         let names = state.names_for_tenant(Some(&self.tenant))?;
         names.netns_cookie_by_address(*self.addresses.first()?, &state.joined)
     }
 
     /// If the attachment's first address is free, returns the record of its last owner.
-    fn find_last_owner<'s>(&self, state: &'s NameCacheContents) -> Option<&'s AttachmentRecord> {
+    fn find_last_owner_of_freed_ip<'s>(
+        &self,
+        state: &'s NameCacheContents,
+    ) -> Option<&'s AttachmentRecord> {
         let address = *self.addresses.first()?;
         state.last_owners.get(&(self.tenant.clone(), address))
     }
 
     /// Returns the outbound access lists of the addresses' most recent owner, or `None` if the
     /// attachment has no address.
-    fn find_policy(&self, state: &NameCacheContents) -> Option<OutboundDnsPolicy> {
-        if let Some(record) = self.find_last_owner(state) {
-            return Some(OutboundDnsPolicy::for_removed_attachment(state, record));
+    fn find_outbound_policy_of_ip_owner(
+        &self,
+        state: &NameCacheContents,
+    ) -> Option<OutboundDnsPolicy> {
+        if let Some(record) = self.find_last_owner_of_freed_ip(state) {
+            return Some(OutboundDnsPolicy::policy_for_removed_attachment(state, record));
         }
         let address = *self.addresses.first()?;
         Some(OutboundDnsPolicy::for_client_address(state, Some(&self.tenant), address))
@@ -146,12 +156,16 @@ impl AttachmentKey {
 }
 
 impl OwnedHistory {
-    fn is_known_to_differ_from(&self, cookie: Option<u64>) -> bool {
+    fn belongs_to_other_netns(&self, cookie: Option<u64>) -> bool {
         self.owner_cookie.is_some() && self.owner_cookie != cookie
     }
 
-    fn belongs_to_latest_owner(&self, state: &NameCacheContents, key: &AttachmentKey) -> bool {
-        let last_owner = key.find_last_owner(state);
+    fn is_history_of_latest_ip_owner(
+        &self,
+        state: &NameCacheContents,
+        key: &AttachmentKey,
+    ) -> bool {
+        let last_owner = key.find_last_owner_of_freed_ip(state);
         let Some(cookie) = self.owner_cookie else {
             // Without a cookie, owners cannot be told apart, so any last or current owner counts.
             let is_in_use = |ip: &IpAddr| !state.is_client_record_missing(Some(&key.tenant), *ip);
@@ -160,11 +174,11 @@ impl OwnedHistory {
 
         let was_last_owner =
             last_owner.is_some_and(|record| state.joined.last_known_netns_cookie(record) == cookie);
-        was_last_owner || key.find_current_owner_cookie(state) == Some(cookie)
+        was_last_owner || key.find_ip_owner_netns_cookie(state) == Some(cookie)
     }
 }
 
-fn build_allowed_answers(
+fn build_allow_entries_from_history(
     key: &AttachmentKey,
     history: &DnsQueryHistory,
     list: &OutboundList,
@@ -185,7 +199,7 @@ fn build_report(
     history: &DnsQueryHistory,
     policy: &OutboundDnsPolicy,
 ) -> ClientLookupReport {
-    let is_watched = policy.has_watch_mode_list();
+    let is_watched = policy.has_log_only_outbound_list();
     let mut refused = BTreeMap::new();
     for (name, count) in history.refused.iter() {
         if is_watched || policy.verdict_for_name(name.as_str()) != NamePolicyVerdict::Yes {

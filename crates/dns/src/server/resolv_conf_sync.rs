@@ -50,18 +50,19 @@ impl ResolvConfUpdater {
 
         let mut restored_cookies = Vec::new();
         for (cookie, container) in containers {
-            let managed_file =
-                container.managed_resolv_conf().and_then(EngineDnsServerLocator::find_path);
+            let managed_file = container
+                .find_netpipe_edited_resolv_conf()
+                .and_then(EngineDnsServerLocator::find_path);
             let Some(file) = managed_file else {
-                self.update_podman_file(container, addresses);
+                self.replace_stale_ips_in_podman_resolv_conf(container, addresses);
                 continue;
             };
 
             let _ = ResolvConf::edit_file(&file, |conf| {
                 if conf.netpipe_server.is_some() {
-                    self.update_outdated_entry(conf, *cookie, container, addresses);
+                    self.replace_or_remove_stale_nameserver(conf, *cookie, container, addresses);
                 } else if let Some(entry) =
-                    self.take_restorable_entry(*cookie, container, addresses)
+                    self.take_removed_nameserver_if_reachable(*cookie, container, addresses)
                 {
                     conf.netpipe_server = Some(entry);
                     restored_cookies.push(*cookie);
@@ -86,7 +87,7 @@ impl ResolvConfUpdater {
 
     /// If netpipe's `nameserver` line has an address on which the host no longer listens, changes
     /// it to a current address. If there is none, removes the line unless it is the only server.
-    fn update_outdated_entry(
+    fn replace_or_remove_stale_nameserver(
         &mut self,
         conf: &mut ResolvConf,
         cookie: u64,
@@ -99,7 +100,7 @@ impl ResolvConfUpdater {
         // Leave the entry alone if the server still listens at its address, or if that address is
         // not one on a bridge's subnet, such as a tenant's gateway.
         if is_listen_address(addresses, entry.server)
-            || !is_on_subnet_outside_tenants(container, entry.server)
+            || !is_ip_in_containers_non_tenant_subnet(container, entry.server)
         {
             return;
         }
@@ -118,7 +119,7 @@ impl ResolvConfUpdater {
 
     /// Takes netpipe's `nameserver` line out of `removed_entries`, once the host has an address in
     /// the container's subnet again. The returned line has that address.
-    fn take_restorable_entry(
+    fn take_removed_nameserver_if_reachable(
         &mut self,
         cookie: u64,
         container: &ContainerDnsAttachments,
@@ -131,7 +132,7 @@ impl ResolvConfUpdater {
 
     /// Replaces the addresses on which this process no longer listens in the lines that Podman has
     /// written to a container's resolv.conf. Does nothing for other containers.
-    fn update_podman_file(
+    fn replace_stale_ips_in_podman_resolv_conf(
         &self,
         container: &ContainerDnsAttachments,
         addresses: &BridgeListenAddresses,
@@ -142,7 +143,7 @@ impl ResolvConfUpdater {
         let Some(new_ip) = find_reachable_listen_ip(addresses, container) else {
             return;
         };
-        let Some(file) = find_podman_file(container) else {
+        let Some(file) = find_resolv_conf_written_by_podman(container) else {
             return;
         };
 
@@ -153,7 +154,7 @@ impl ResolvConfUpdater {
     }
 }
 
-fn find_podman_file(container: &ContainerDnsAttachments) -> Option<PathBuf> {
+fn find_resolv_conf_written_by_podman(container: &ContainerDnsAttachments) -> Option<PathBuf> {
     let container_id = container.links.iter().find_map(|link| link.plugin_id.as_ref())?;
     starting::find_podman_resolv_conf(container_id)
 }
@@ -162,7 +163,7 @@ fn is_listen_address(addresses: &BridgeListenAddresses, ip: IpAddr) -> bool {
     addresses.iter().any(|(_bridge, address)| address.ip() == ip)
 }
 
-fn is_on_subnet_outside_tenants(container: &ContainerDnsAttachments, ip: IpAddr) -> bool {
+fn is_ip_in_containers_non_tenant_subnet(container: &ContainerDnsAttachments, ip: IpAddr) -> bool {
     let mut is_on_subnet = false;
     for link in &container.links {
         if link.addresses.iter().any(|address| address.contains(ip)) {

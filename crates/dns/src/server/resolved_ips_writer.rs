@@ -19,7 +19,9 @@ use netpipe_spec::access::DomainPattern;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, RESOLVED_IP_TIMEOUT};
-use netpipe_tenants::access::{filter_dns_answers_in_nft_set, update_resolved_ips};
+use netpipe_tenants::access::{
+    keep_dns_answers_present_in_nft_set, update_dns_allowed_ips_in_nft_set,
+};
 
 /// The maximum number of unused addresses that are kept for one domain of an outbound list and one
 /// container address. docs/reference-tenants.md states this number.
@@ -89,7 +91,7 @@ impl WriterState {
         has_record: bool,
     ) -> Result<()> {
         let (new, evicted) = self.lru.insert_and_evict(tenant, entries, has_record);
-        update_resolved_ips(&self.router_netns_name(tenant)?, &new, &evicted)
+        update_dns_allowed_ips_in_nft_set(&self.router_netns_name(tenant)?, &new, &evicted)
     }
 }
 
@@ -108,7 +110,7 @@ impl ResolvedIpsNftWriter {
 
     /// Returns those of the `entries` that are in the nftables sets of the tenant's router. Returns
     /// nothing after a failure.
-    pub(super) async fn find_existing_entries(
+    pub(super) async fn filter_entries_present_in_router_nft(
         &self,
         tenant: &TenantName,
         entries: Vec<AllowedDnsAnswer>,
@@ -121,7 +123,7 @@ impl ResolvedIpsNftWriter {
         let owned_tenant = tenant.clone();
         let lookup = spawn_blocking(move || {
             let router = lock_ignoring_poison(&state).router_netns_name(&owned_tenant)?;
-            filter_dns_answers_in_nft_set(&router, entries)
+            keep_dns_answers_present_in_nft_set(&router, entries)
         });
         lookup.await.ok().and_then(Result::ok).unwrap_or_default()
     }

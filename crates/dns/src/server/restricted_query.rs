@@ -39,14 +39,14 @@ impl OutboundFilteredQuery {
         usual_route: ClientUpstreamRoute,
         container: Option<&ContainerDnsAttachments>,
     ) -> Self {
-        let routes = choose_routes(&policy, &name, usual_route, container);
+        let routes = choose_upstream_sets_to_try(&policy, &name, usual_route, container);
         Self { verdict: policy.verdict_for_name(&name), policy, name, routes }
     }
 }
 
 /// Returns the upstream routes to try, in order. `usual_route` is the route that the client would
 /// have without an outbound list.
-fn choose_routes(
+fn choose_upstream_sets_to_try(
     policy: &OutboundDnsPolicy,
     name: &str,
     usual_route: ClientUpstreamRoute,
@@ -70,7 +70,7 @@ fn choose_routes(
     if uses_docker_dns
         && usual_route.network_upstreams.is_none()
         && policy.may_filter_docker_dns_traffic()
-        && is_outside_docker_networks(name, container)
+        && is_dotted_name_on_netpipe_only_container(name, container)
     {
         let docker_only_route = ClientUpstreamRoute { uses_host_servers: false, ..usual_route };
         return vec![route_without_docker, docker_only_route];
@@ -79,9 +79,13 @@ fn choose_routes(
 }
 
 /// Returns whether `name` has a dot, and the container is on no Docker network but netpipe's.
-fn is_outside_docker_networks(name: &str, container: Option<&ContainerDnsAttachments>) -> bool {
+fn is_dotted_name_on_netpipe_only_container(
+    name: &str,
+    container: Option<&ContainerDnsAttachments>,
+) -> bool {
     name.contains('.')
-        && container.is_some_and(|container| container.cached_foreign_subnets().is_empty())
+        && container
+            .is_some_and(|container| container.cached_non_netpipe_docker_subnets().is_empty())
 }
 
 impl DnsServer {
@@ -97,25 +101,26 @@ impl DnsServer {
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
         // A referral is allowed even if no list has the name.
-        let allowing_by_list =
-            self.find_allowing_domains(&filtered_query.policy, &filtered_query.name).await;
+        let allowing_by_list = self
+            .find_listed_domains_allowing_name(&filtered_query.policy, &filtered_query.name)
+            .await;
         let has_referral = allowing_by_list.iter().any(|list| list.has_referral);
         let verdict = if has_referral { NamePolicyVerdict::Yes } else { filtered_query.verdict };
         if let Some(refusal) = refusal_before_resolving(verdict, query_kind) {
-            return Some(self.refuse_query(filtered_query, query, refusal));
+            return Some(self.record_refusal_and_build_response(filtered_query, query, refusal));
         }
 
         let answer =
-            self.resolve_by_first_working_route(filtered_query, query, client_info).await?;
+            self.resolve_via_first_working_upstream(filtered_query, query, client_info).await?;
         let contents = AnswerContents::extract(&answer);
         if verdict == NamePolicyVerdict::InLan && contents.has_non_lan_address() {
-            let refusal = Refusal::for_lan_only_name(query_kind);
-            return Some(self.refuse_query(filtered_query, query, refusal));
+            let refusal = Refusal::choose_refusal_for_lan_only_name(query_kind);
+            return Some(self.record_refusal_and_build_response(filtered_query, query, refusal));
         }
 
         // Open the routers' firewalls for what the answer contains, before the client sees that
         // answer.
-        let mut permissions = contents.list_permissions();
+        let mut permissions = contents.list_ips_and_names_to_allow();
         let is_allowed_only_by_referral =
             has_referral && filtered_query.verdict != NamePolicyVerdict::Yes;
         if is_allowed_only_by_referral {
@@ -123,13 +128,13 @@ impl DnsServer {
             // permission, so that a client that queries only this name can keep resolving it.
             permissions.push(ResolvedDestination::Name(filtered_query.name.clone()));
         }
-        self.allow_in_routers(&allowing_by_list, &permissions).await?;
+        self.allow_resolved_ips_in_router_nft(&allowing_by_list, &permissions).await?;
 
         self.record_answered_query(filtered_query, &answer, &contents);
         Some(answer)
     }
 
-    async fn find_allowing_domains<'p>(
+    async fn find_listed_domains_allowing_name<'p>(
         &self,
         policy: &'p OutboundDnsPolicy,
         name: &str,
@@ -148,7 +153,7 @@ impl DnsServer {
             );
             let referrals = self
                 .resolved_ips_writer
-                .find_existing_entries(&attachment.tenant, possible_referrals)
+                .filter_entries_present_in_router_nft(&attachment.tenant, possible_referrals)
                 .await;
 
             let has_referral = !referrals.is_empty();
@@ -159,7 +164,7 @@ impl DnsServer {
         allowing
     }
 
-    fn refuse_query(
+    fn record_refusal_and_build_response(
         &self,
         filtered: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
@@ -174,7 +179,7 @@ impl DnsServer {
     }
 
     /// Writes `permissions` to each attachment's router. Returns `None` after the first failure.
-    async fn allow_in_routers(
+    async fn allow_resolved_ips_in_router_nft(
         &self,
         allowing: &[AllowingDomains<'_>],
         permissions: &[ResolvedDestination],
@@ -200,7 +205,7 @@ impl DnsServer {
         let state = self.names.read_lock();
         // If a list only logs instead of refusing (watch mode), log every name that exists: a
         // program may need to resolve a name to which it never connects.
-        let logs_as_refused = policy.has_watch_mode_list()
+        let logs_as_refused = policy.has_log_only_outbound_list()
             && DnsMessage::parse(answer).is_some_and(|message| message.is_noerror());
         self.histories.record_query(&state, policy, name, logs_as_refused);
         self.histories.update_client_histories(&state, policy, |history| {
@@ -210,7 +215,7 @@ impl DnsServer {
 
     /// Tries the query's routes in order until one gives an answer that is not a failure. If there
     /// is none, returns the last failure that arrived.
-    async fn resolve_by_first_working_route(
+    async fn resolve_via_first_working_upstream(
         &self,
         filtered: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
@@ -246,7 +251,7 @@ impl Refusal {
     ///
     /// Only A and PTR queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type
     /// to the name's IPv4 address as well, which may be allowed.
-    fn for_lan_only_name(query_kind: DnsQueryKind) -> Self {
+    fn choose_refusal_for_lan_only_name(query_kind: DnsQueryKind) -> Self {
         match query_kind {
             DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_) => Self::NoSuchName,
             DnsQueryKind::Ipv6 | DnsQueryKind::Other => Self::EmptyAnswer,
@@ -282,7 +287,7 @@ impl AnswerContents {
         !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
     }
 
-    fn list_permissions(&self) -> Vec<ResolvedDestination> {
+    fn list_ips_and_names_to_allow(&self) -> Vec<ResolvedDestination> {
         let addresses = self.addresses.iter().copied().map(ResolvedDestination::Address);
         let names = self.targets.iter().cloned().map(ResolvedDestination::Name);
         addresses.chain(names).collect()
@@ -297,12 +302,12 @@ fn refusal_before_resolving(
     match verdict {
         NamePolicyVerdict::Yes => None,
         NamePolicyVerdict::No => Some(Refusal::NoSuchName),
-        NamePolicyVerdict::InLan if may_concern_lan_address(query_kind) => None,
-        NamePolicyVerdict::InLan => Some(Refusal::for_lan_only_name(query_kind)),
+        NamePolicyVerdict::InLan if is_address_or_lan_ptr_query(query_kind) => None,
+        NamePolicyVerdict::InLan => Some(Refusal::choose_refusal_for_lan_only_name(query_kind)),
     }
 }
 
-fn may_concern_lan_address(query_kind: DnsQueryKind) -> bool {
+fn is_address_or_lan_ptr_query(query_kind: DnsQueryKind) -> bool {
     match query_kind {
         DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6 => true,
         DnsQueryKind::Reverse(address) => are_all_lan_addresses(&[address]),
@@ -316,6 +321,7 @@ fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
 
 /// NXDOMAIN is no failure.
 fn is_non_failure_response(answer: &[u8]) -> bool {
-    DnsMessage::parse(answer)
-        .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)
+    DnsMessage::parse(answer).is_some_and(|answer| {
+        answer.rate_upstream_response_quality() > UpstreamResponseQuality::Failed
+    })
 }

@@ -84,7 +84,9 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
             close_unused_inherited_sockets(STORED_SOCKET_NAME_PREFIX);
         }
 
-        let reason = wait_for_work(&tenants_changed, routers.watch.as_ref(), &pending).await;
+        let reason =
+            wait_for_tenant_or_netns_change(&tenants_changed, routers.watch.as_ref(), &pending)
+                .await;
         pending.retry_delay = match reason {
             WakeReason::RetryDue => MAX_RETRY_DELAY.min(pending.retry_delay * 2),
             _ => INITIAL_RETRY_DELAY,
@@ -95,13 +97,13 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
             WakeReason::WatchBroken => {
                 // Check every tenant, which also starts a new watch.
                 routers.watch = None;
-                pending.add_every_tenant(server);
+                pending.mark_every_tenant_pending(server);
             }
         }
     }
 }
 
-async fn wait_for_work(
+async fn wait_for_tenant_or_netns_change(
     tenants_changed: &Notify,
     watch: Option<&NetnsDirWatcher>,
     pending: &PendingTenants,
@@ -122,7 +124,7 @@ async fn wait_for_work(
 }
 
 impl PendingTenants {
-    fn add_every_tenant(&mut self, server: &DnsServer) {
+    fn mark_every_tenant_pending(&mut self, server: &DnsServer) {
         let state = server.names.read_lock();
         let tenants = state.all_name_tables().filter_map(|names| names.tenant().cloned());
         self.tenants.extend(tenants);
@@ -161,7 +163,7 @@ impl RouterListeners {
             return Ok(());
         }
 
-        let store_id = self.ensure_watch(server)?;
+        let store_id = self.ensure_netns_dir_watch(server)?;
         let Some(netns) = open_and_register_router(server, tenant, store_id)? else {
             return Ok(());
         };
@@ -171,14 +173,15 @@ impl RouterListeners {
         let same_router = previous.filter(|router| router.inode == inode);
         let mut router =
             same_router.unwrap_or_else(|| RouterListener { inode, gateways: BTreeMap::new() });
-        let outcome = router.sync_gateways(server, tenant, &netns, &desired_gateways);
+        let outcome =
+            router.sync_listeners_on_gateway_ips(server, tenant, &netns, &desired_gateways);
         self.active.insert(tenant.clone(), router);
         outcome
     }
 
     /// Starts the watch on /run/netns if there is none. Returns the ID of the record store, which
     /// the routers' names depend on.
-    fn ensure_watch(&mut self, server: &DnsServer) -> Result<StoreId> {
+    fn ensure_netns_dir_watch(&mut self, server: &DnsServer) -> Result<StoreId> {
         if let Some(watch) = &self.watch {
             return Ok(watch.store);
         }
@@ -217,7 +220,7 @@ fn open_and_register_router(
 
 impl RouterListener {
     /// Listens on exactly `desired_gateways`. Tries each of them, and returns the last failure.
-    fn sync_gateways(
+    fn sync_listeners_on_gateway_ips(
         &mut self,
         server: &Arc<DnsServer>,
         tenant: &TenantName,

@@ -137,11 +137,14 @@ impl DnsServer {
             // load.
             while tasks.try_join_next().is_some() {}
 
-            if self.refill_backlog(&socket, listener, &mut backlog).is_break() {
+            if self
+                .read_udp_queries_unless_shutting_down(&socket, listener, &mut backlog)
+                .is_break()
+            {
                 break;
             }
             // Start a batch of answers, and let them run before more datagrams are read.
-            for (quota_key, query) in backlog.pop_batch() {
+            for (quota_key, query) in backlog.pop_datagram_batch_from_each_client() {
                 self.spawn_udp_answer(&mut tasks, &socket, listener, quota_key, query);
             }
             yield_now().await;
@@ -152,7 +155,7 @@ impl DnsServer {
 
     /// Reads more queries into `backlog`, unless the server is shutting down. Returns `Break` once
     /// the server is shutting down and the backlog is empty.
-    fn refill_backlog(
+    fn read_udp_queries_unless_shutting_down(
         &self,
         socket: &UdpSocket,
         listener: &DnsListenerLocation,
@@ -338,7 +341,7 @@ impl DnsServer {
         let names = state.names_for_tenant(listener.tenant())?;
         let is_local =
             listener.address.contains(client) || names.network_containing(client).is_some();
-        is_local.then(|| names.quota_key_for(client))
+        is_local.then(|| names.quota_key_for_client_address(client))
     }
 
     /// Returns a guard that delays a shutdown until it is dropped: a shutdown waits, up to a grace

@@ -54,7 +54,7 @@ impl DnsListenerSockets {
 /// Closes the sockets that the previous server has stored under names starting with `prefix`, and
 /// that this server has not taken over.
 pub(super) fn close_unused_inherited_sockets(prefix: &str) {
-    for name in fd_store::list_unclaimed_names(prefix) {
+    for name in fd_store::list_unclaimed_inherited_fd_names(prefix) {
         close_in_background(fd_store::claim_inherited_fd(&name), Duration::ZERO);
     }
 }

@@ -62,7 +62,7 @@ pub(super) fn delete_dns_conntrack_flows() {
 }
 
 /// Builds the rule that lets netpipe's own queries reach Docker's DNS server.
-pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
+pub(super) fn build_accept_rule_for_own_queries() -> Vec<NftExpr> {
     vec![NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()), NftExpr::Accept]
 }
 
@@ -74,22 +74,22 @@ pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain
     });
     NftChain {
         is_nat: true,
-        ..NftChain::new_base(
+        ..NftChain::new_filter_base_chain(
             "queries",
             NfHook::Output,
             priority,
-            vec![build_forwarder_accept_rule(), udp, tcp],
+            vec![build_accept_rule_for_own_queries(), udp, tcp],
         )
     }
 }
 
 /// Builds the chains that divert queries by rewriting their port, without NAT.
 fn build_port_rewrite_chains() -> [NftChain; 4] {
-    let mut sent = vec![build_forwarder_accept_rule()];
-    let mut received = vec![build_forwarder_accept_rule()];
+    let mut sent = vec![build_accept_rule_for_own_queries()];
+    let mut received = vec![build_accept_rule_for_own_queries()];
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
-        sent.extend(build_output_rules(transport));
-        received.extend(build_input_rules(transport));
+        sent.extend(build_notrack_and_reply_port_rules(transport));
+        received.extend(build_query_port_rewrite_rules(transport));
     }
 
     // Every packet of the container passes the base chains, so they jump to the rules only for
@@ -103,19 +103,21 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
     let input = vec![goto_if_loopback(PacketSide::Destination, "received")];
 
     [
-        NftChain::new_regular("sent", sent),
-        NftChain::new_regular("received", received),
-        NftChain::new_base("output", NfHook::Output, PRIORITY_FIRST, output.into()),
-        NftChain::new_base("input", NfHook::Input, PRIORITY_LAST, input),
+        NftChain::new_chain_without_hook("sent", sent),
+        NftChain::new_chain_without_hook("received", received),
+        NftChain::new_filter_base_chain("output", NfHook::Output, PRIORITY_FIRST, output.into()),
+        NftChain::new_filter_base_chain("input", NfHook::Input, PRIORITY_LAST, input),
     ]
 }
 
 /// Builds the rules that stop tracking queries and answers, and give netpipe's answers the source
 /// port 53.
-fn build_output_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
-    let mut untracked_query = match_docker_dns_ip(transport, PacketSide::Destination, DNS_PORT);
+fn build_notrack_and_reply_port_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
+    let mut untracked_query =
+        build_docker_dns_ip_and_port_match(transport, PacketSide::Destination, DNS_PORT);
     untracked_query.push(NftExpr::NoTrack);
-    let mut untracked_answer = match_docker_dns_ip(transport, PacketSide::Source, NETPIPE_DNS_PORT);
+    let mut untracked_answer =
+        build_docker_dns_ip_and_port_match(transport, PacketSide::Source, NETPIPE_DNS_PORT);
     untracked_answer.push(NftExpr::NoTrack);
 
     let mut rules = vec![untracked_query];
@@ -128,12 +130,16 @@ fn build_output_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
     rules
 }
 
-fn build_input_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
-    let query = match_docker_dns_ip(transport, PacketSide::Destination, DNS_PORT);
+fn build_query_port_rewrite_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
+    let query = build_docker_dns_ip_and_port_match(transport, PacketSide::Destination, DNS_PORT);
     build_port_rewrite_nft_rules(&query, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
 }
 
 /// Builds the match for packets that have the address of Docker's DNS server and `port` on `side`.
-fn match_docker_dns_ip(transport: L4Protocol, side: PacketSide, port: u16) -> Vec<NftExpr> {
+fn build_docker_dns_ip_and_port_match(
+    transport: L4Protocol,
+    side: PacketSide,
+    port: u16,
+) -> Vec<NftExpr> {
     vec![NftExpr::Within(side, DOCKER_DNS_IP.into()), NftExpr::Port(transport, side, port)]
 }

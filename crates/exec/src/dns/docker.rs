@@ -40,11 +40,11 @@ pub fn silently_drop_embedded_dns_queries() -> Result<()> {
     let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
     let was_translated_by_docker = NftExpr::Translated;
     let rules = vec![
-        divert::build_forwarder_accept_rule(),
+        divert::build_accept_rule_for_own_queries(),
         vec![to_server, was_translated_by_docker, NftExpr::Drop],
     ];
     let filter_priority = 0;
-    write_dns_blocking_nft_table(NftChain::new_base(
+    write_dns_blocking_nft_table(NftChain::new_filter_base_chain(
         "queries",
         NfHook::Input,
         filter_priority,
@@ -76,7 +76,9 @@ pub fn unblock_embedded_dns() -> Result<()> {
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     let uses_port_53 = match docker_dns::read_nat_removal_state().ok()? {
         DockerDnsNatRemovalState::Unknown => true,
-        DockerDnsNatRemovalState::RemovedButNeeded => block_and_restore_nat_rules().is_ok(),
+        DockerDnsNatRemovalState::RemovedButNeeded => {
+            block_docker_dns_then_restore_its_nat().is_ok()
+        }
         _ => false,
     };
     if uses_port_53 {
@@ -85,7 +87,7 @@ pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     find_embedded_dns_ports()
 }
 
-fn block_and_restore_nat_rules() -> Result<()> {
+fn block_docker_dns_then_restore_its_nat() -> Result<()> {
     // Block the server first, because the restored rules would let queries reach it.
     make_embedded_dns_fail_fast()?;
     restore_docker_nat_rules()

@@ -35,7 +35,7 @@ fn link_to_set_element(port_name: &IfName) -> SetElement {
     SetElement::new(GUARDED_LINKS_SET, &[NftValue::Link(port_name.to_string())], &[])
 }
 
-fn build_server_rule(
+fn build_nft_rule_matching_docker_dns_ip(
     transport: L4Protocol,
     description: &'static str,
     rest: &[NftExpr],
@@ -56,7 +56,9 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     for (transport, refusal) in
         [(L4Protocol::Udp, NftExpr::Prohibit), (L4Protocol::Tcp, NftExpr::Reset)]
     {
-        let rule = |description, rest: &[NftExpr]| build_server_rule(transport, description, rest);
+        let rule = |description, rest: &[NftExpr]| {
+            build_nft_rule_matching_docker_dns_ip(transport, description, rest)
+        };
         let to_port =
             |port| [NftExpr::Port(transport, PacketSide::Destination, port), NftExpr::Accept];
 
@@ -109,14 +111,14 @@ impl DockerDnsRejectTableState {
 
     /// Returns whether the table is in the state that the link `port_name` needs: intact and
     /// listing the link if `is_needed`, and otherwise not listing it.
-    pub fn is_correct_for_link(&self, port_name: &IfName, is_needed: bool) -> bool {
+    pub fn is_reject_table_correct_for_link(&self, port_name: &IfName, is_needed: bool) -> bool {
         let is_listed = self.links.contains(&link_to_set_element(port_name));
         if is_needed { is_listed && self.is_intact == Some(true) } else { !is_listed }
     }
 
     /// Returns whether the kernel already has what `links` need: an intact table that lists them, or
     /// no table if there are none.
-    fn already_matches(&self, links: &BTreeSet<SetElement>) -> bool {
+    fn is_reject_table_up_to_date(&self, links: &BTreeSet<SetElement>) -> bool {
         if links.is_empty() {
             let table_exists = self.is_intact.is_some();
             return !table_exists;
@@ -147,7 +149,7 @@ pub fn update_docker_dns_reject_table(
         links.insert(link_to_set_element(port_name));
     }
 
-    if before.already_matches(&links) || dry_run::is_enabled() {
+    if before.is_reject_table_up_to_date(&links) || dry_run::is_enabled() {
         return Ok(false);
     }
 

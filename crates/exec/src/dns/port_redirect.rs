@@ -81,7 +81,10 @@ impl DnsRedirectTable {
     }
 
     /// Replaces the addresses in the table's sets, unless they are unchanged.
-    pub fn write_addresses(&mut self, desired: DnsRedirectAddresses) -> Result<()> {
+    pub fn replace_ips_in_redirect_nft_sets(
+        &mut self,
+        desired: DnsRedirectAddresses,
+    ) -> Result<()> {
         if desired == self.current {
             return Ok(());
         }
@@ -139,22 +142,32 @@ struct RedirectRules {
 }
 
 impl RedirectRules {
-    fn add_for_family(&mut self, transport: L4Protocol, family: IpFamily, probe: &[u8]) {
+    fn add_redirect_rules_for_ip_family(
+        &mut self,
+        transport: L4Protocol,
+        family: IpFamily,
+        probe: &[u8],
+    ) {
         use PacketSide::{Destination, Source};
         let to_dns_port = NftExpr::Port(transport, Destination, DNS_PORT);
         let to_server = build_set_match(SERVERS_SET, family, &[Destination]);
         let from_client = build_set_match(CLIENTS_SET, family, &[Source, Destination]);
 
-        self.claim_queries(transport, family, &[to_dns_port.clone(), from_client]);
+        self.add_rules_forcing_queries_to_netpipe(
+            transport,
+            family,
+            &[to_dns_port.clone(), from_client],
+        );
         if transport == L4Protocol::Udp {
             let has_probe_payload = NftExpr::Datagram(probe.to_vec());
-            self.claim_queries(
+            self.add_rules_forcing_queries_to_netpipe(
                 transport,
                 family,
                 &[to_dns_port.clone(), to_server.clone(), has_probe_payload],
             );
         }
-        self.fallback.extend(redirect_to_netpipe(transport, &[to_dns_port, to_server]));
+        self.fallback
+            .extend(build_rules_rewriting_to_netpipe_port(transport, &[to_dns_port, to_server]));
 
         let answer = [
             NftExpr::Port(transport, Source, NETPIPE_DNS_PORT),
@@ -164,14 +177,22 @@ impl RedirectRules {
     }
 
     /// Sends the queries that `matches` selects to netpipe, whatever else uses port 53.
-    fn claim_queries(&mut self, transport: L4Protocol, family: IpFamily, matches: &[NftExpr]) {
+    fn add_rules_forcing_queries_to_netpipe(
+        &mut self,
+        transport: L4Protocol,
+        family: IpFamily,
+        matches: &[NftExpr],
+    ) {
         let keep_destination = NftExpr::KeepDestination(family);
         self.nat_exemptions.push(concat_matches_and_final_expr(matches, keep_destination));
-        self.queries.extend(redirect_to_netpipe(transport, matches));
+        self.queries.extend(build_rules_rewriting_to_netpipe_port(transport, matches));
     }
 }
 
-fn redirect_to_netpipe(transport: L4Protocol, matches: &[NftExpr]) -> Vec<RuleExprs> {
+fn build_rules_rewriting_to_netpipe_port(
+    transport: L4Protocol,
+    matches: &[NftExpr],
+) -> Vec<RuleExprs> {
     build_port_rewrite_nft_rules(matches, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
 }
 
@@ -182,21 +203,21 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
         let to_other_server = vec![to_dns_port, NftExpr::HasSocket, NftExpr::Accept];
         rules.fallback.push(to_other_server);
         for family in IpFamily::ALL {
-            rules.add_for_family(transport, family, probe);
+            rules.add_redirect_rules_for_ip_family(transport, family, probe);
         }
     }
 
     let query_rules = [rules.queries, rules.fallback].concat();
     let nat_chain = |name, hook, rules| NftChain {
         is_nat: true,
-        ..NftChain::new_base(name, hook, PRIORITY_BEFORE_ENGINE_NAT, rules)
+        ..NftChain::new_filter_base_chain(name, hook, PRIORITY_BEFORE_ENGINE_NAT, rules)
     };
     [
         nat_chain("keep", NfHook::Prerouting, rules.nat_exemptions.clone()),
         // The chain `keep_own` exempts the host's own queries from NAT too.
         nat_chain("keep_own", NfHook::Output, rules.nat_exemptions),
-        NftChain::new_base("questions", NfHook::Input, PRIORITY_LAST, query_rules),
-        NftChain::new_base("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
+        NftChain::new_filter_base_chain("questions", NfHook::Input, PRIORITY_LAST, query_rules),
+        NftChain::new_filter_base_chain("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
     ]
 }
 

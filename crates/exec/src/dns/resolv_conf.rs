@@ -128,7 +128,7 @@ impl ResolvConf {
             if let Some(marked_line) = lines.next_if(|line| may_be_netpipe_line(line))
                 && netpipe_server.is_none()
             {
-                netpipe_server = parse_marked_nameserver(marker_suffix, marked_line);
+                netpipe_server = parse_netpipe_nameserver_line(marker_suffix, marked_line);
             }
         }
 
@@ -197,7 +197,7 @@ fn may_be_netpipe_line(line: &str) -> bool {
 }
 
 /// Parses netpipe's `nameserver` line. `marker_suffix` is the rest of the marker comment above it.
-fn parse_marked_nameserver(marker_suffix: &str, line: &str) -> Option<NetpipeNameserver> {
+fn parse_netpipe_nameserver_line(marker_suffix: &str, line: &str) -> Option<NetpipeNameserver> {
     let server = parse_nameservers(line).pop()?;
     let pid_text = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
     let process = pid_text.and_then(|pid| pid.trim().parse().ok());

@@ -61,7 +61,7 @@ pub(super) struct StagedStore {
 impl RestoreStagingDir<'_> {
     /// Builds the new store from the backup, brought up to date with what the other hosts know.
     pub(super) fn build_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
-        let survey = self.survey_hosts()?;
+        let survey = self.fetch_and_merge_peer_host_lists()?;
         let mut membership = match &self.host.membership {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
             None => self.build_new_host_membership(&survey.hosts, underlay_options)?,
@@ -75,11 +75,11 @@ impl RestoreStagingDir<'_> {
 
         // Unless the store is an external etcd, this host becomes its only Raft voter.
         let uses_own_store = membership.etcd.is_none();
-        join::require_same_store(self.host, &membership)?;
+        join::require_configured_store_is_fabrics(self.host, &membership)?;
         if uses_own_store {
             self.require_old_store_down(&membership, &survey.hosts)?;
         }
-        begin_epoch_after_all_responses(&mut membership, &survey.responses);
+        begin_epoch_newer_than_all_peers(&mut membership, &survey.responses);
         membership.votes = uses_own_store;
 
         let mut contents = RestoredStoreContents {
@@ -91,20 +91,25 @@ impl RestoreStagingDir<'_> {
             container_ips: None,
             is_limited_to_prefix: false,
         };
-        let node = self.build_manager_node(&membership, &contents.removed)?;
+        let node = self.build_manager_node_record(&membership, &contents.removed)?;
         let wireguard = if self.is_host_in_fabric() {
-            update_existing_host(&membership, node, &mut contents.hosts)?;
+            update_own_entry_in_host_list(&membership, node, &mut contents.hosts)?;
             None
         } else {
             reject_address_of_running_host(&membership, &contents.hosts, &survey.responding_hosts)?;
-            remove_namesake(&membership.name, node.key, &survey.responding_hosts, &mut contents)?;
+            evict_other_host_with_same_name(
+                &membership.name,
+                node.key,
+                &survey.responding_hosts,
+                &mut contents,
+            )?;
             self.add_new_host_and_generate_wireguard_key(&membership, node, &mut contents)?
         };
 
         // This is the last chance to stop before a store is written.
         self.host.standalone_ctx.interrupt.fail_if_interrupted()?;
         if uses_own_store {
-            self.import_into_staged_member(&membership, &contents)?;
+            self.import_backup_into_staged_raft_member(&membership, &contents)?;
         } else {
             self.import_into_external_etcd(&membership, &mut contents, &survey.responses)?;
         }
@@ -122,7 +127,7 @@ impl RestoreStagingDir<'_> {
         })
     }
 
-    fn survey_hosts(&self) -> Result<HostSurvey> {
+    fn fetch_and_merge_peer_host_lists(&self) -> Result<HostSurvey> {
         let backup_list = HostListSnapshot {
             fabric: self.backup.fabric.clone(),
             moment: self.backup.restore_time_and_revision(),
@@ -147,7 +152,7 @@ impl RestoreStagingDir<'_> {
             host_survey::merge_backup_and_peer_host_lists(&backup_list, &responses);
         let responding_hosts: BTreeSet<_> = responses
             .keys()
-            .filter_map(|key| hosts.find_by_key_digest(*key))
+            .filter_map(|key| hosts.find_host_by_public_key_digest(*key))
             .map(|(name, _)| name.to_owned())
             .collect();
         Ok(HostSurvey { hosts, removed, responses, responding_hosts })
@@ -163,7 +168,7 @@ impl RestoreStagingDir<'_> {
         // Apply the options to a copy of the membership in the staging directory, so that the real
         // file stays as it is.
         membership.write(&self.directory)?;
-        underlay_options.save_to_membership(&self.directory, membership)?;
+        underlay_options.save_address_and_mtu_to_membership(&self.directory, membership)?;
         let updated =
             FabricMembership::read(&self.directory)?.filter(|updated| !updated.behind_nat);
         updated.ok_or_else(|| {
@@ -197,7 +202,7 @@ impl RestoreStagingDir<'_> {
         let detect_source_address =
             || match underlay::source_address_towards(&addresses, is_ipv6_fabric)? {
                 Some(address) => Ok(address),
-                None => underlay::choose_default_address(),
+                None => underlay::choose_default_underlay_address(),
             };
         let (local, address) =
             underlay_options.local_and_advertised_addresses(detect_source_address)?;
@@ -222,7 +227,7 @@ impl RestoreStagingDir<'_> {
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
             address,
-            fixed: underlay_options.choose_pinned_underlay(self.host, fabric, local)?,
+            fixed: underlay_options.choose_fixed_underlay_settings(self.host, fabric, local)?,
             ..FabricMembership::new(fabric.clone(), name, local, mtu)
         })
     }
@@ -239,7 +244,7 @@ impl RestoreStagingDir<'_> {
         let reachable_hosts = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let addresses: Vec<_> = reachable_hosts.map(|(_, vtep)| vtep.address).collect();
         let probe = |chunk| {
-            membership.probe_store_members(
+            membership.probe_store_members_in_parallel(
                 &self.directory,
                 FabricFileName::ManagerCertificate,
                 chunk,
@@ -257,7 +262,7 @@ impl RestoreStagingDir<'_> {
         Ok(())
     }
 
-    fn build_manager_node(
+    fn build_manager_node_record(
         &self,
         membership: &FabricMembership,
         RemovedHosts(removals): &RemovedHosts,
@@ -311,7 +316,7 @@ impl RestoreStagingDir<'_> {
 
     /// Runs a store member in the staging directory, and imports `contents` into it. The controller
     /// corrects the member's address later.
-    fn import_into_staged_member(
+    fn import_backup_into_staged_raft_member(
         &self,
         membership: &FabricMembership,
         contents: &RestoredStoreContents<'_>,
@@ -369,7 +374,7 @@ impl RestoreStagingDir<'_> {
         let root_prefix = keys::root_prefix();
         let mut backed_up = self.backup.key_values();
         contents.is_limited_to_prefix = backed_up.any(|(key, _)| !key.starts_with(&root_prefix))
-            && !etcd_login::may_write_announcements(&admin)?;
+            && !etcd_login::may_etcd_user_write_service_keys(&admin)?;
         admin
             .import_backup(contents, membership)
             .map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
@@ -406,20 +411,20 @@ impl RestoreStagingDir<'_> {
 
 /// Gives the restored fabric a generation number above those in all `responses`, so that the hosts
 /// switch to the new store. The transport is the latest that any of them knows.
-fn begin_epoch_after_all_responses(
+fn begin_epoch_newer_than_all_peers(
     membership: &mut FabricMembership,
     responses: &HostListsByRespondingHost,
 ) {
     let records = responses.values().map(|response| &response.fabric);
     if let Some(latest) = records.max_by_key(|fabric| fabric.generation) {
-        membership.catch_up_with(latest);
+        membership.adopt_newer_generation_and_transport(latest);
     }
-    membership.fabric.begin_epoch(membership.address, unix_now_secs());
+    membership.fabric.begin_single_voter_store_epoch(membership.address, unix_now_secs());
 }
 
 /// Gives a host that is already in the fabric its new `node` record and its current address. Fails
 /// unless the fabric lists the host with the same key.
-fn update_existing_host(
+fn update_own_entry_in_host_list(
     membership: &FabricMembership,
     node: NodeRecord,
     FabricHosts(hosts_by_name): &mut FabricHosts,
@@ -455,7 +460,7 @@ fn reject_address_of_running_host(
 
 /// Frees `name` for a new host with `own_key`. If a host with another key has that name, records
 /// its removal, or fails if it is running.
-fn remove_namesake(
+fn evict_other_host_with_same_name(
     name: &str,
     own_key: HexBytes32,
     responding_hosts: &BTreeSet<String>,
@@ -499,12 +504,12 @@ fn store_still_works_error() -> Error {
 /// its client port is the control port plus 1, and its peer port is the control port plus 2.
 fn find_control_port_for_staged_member(local: IpAddr) -> Result<u16> {
     let client_port = (0..MAX_PORT_ATTEMPTS)
-        .find_map(|_| try_adjacent_free_ports(local))
+        .find_map(|_| try_find_two_adjacent_free_ports(local))
         .ok_or_else(|| Error::failed("no TCP port is free"))?;
     Ok(client_port - 1)
 }
 
-fn try_adjacent_free_ports(local: IpAddr) -> Option<u16> {
+fn try_find_two_adjacent_free_ports(local: IpAddr) -> Option<u16> {
     let any_port = 0;
     let first_listener = listener::bind_control_port(local, any_port).ok()?;
     let port = first_listener.local_addr().ok()?.port();

@@ -42,7 +42,7 @@ impl DailyBackupScheduler {
         hosts: &FabricHosts,
     ) -> Result<()> {
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
-        let ca = ca::read_trusted_digest(state_dir)?;
+        let ca = ca::read_trusted_ca_digest(state_dir)?;
         let transport = (membership.fabric.transport, membership.fabric.transport_chosen);
         let state = HexBytes32::sha256(&encode(&(keys, ca, transport))?).to_string();
         let today =
@@ -55,7 +55,7 @@ impl DailyBackupScheduler {
             .last_attempt
             .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_ATTEMPT_INTERVAL);
         if path.exists() {
-            return self.clear_failure(state_dir);
+            return self.clear_recorded_backup_failure(state_dir);
         }
         if is_too_soon {
             return Ok(());
@@ -66,20 +66,20 @@ impl DailyBackupScheduler {
             .or_file_error("create", &directory)
             .and_then(|()| super::read_store_into_backup(admin, state_dir, etcd)?.write(&path));
         if let Err(error) = result {
-            self.save_failure(state_dir, &error);
+            self.record_backup_failure(state_dir, &error);
             return Err(error);
         }
 
-        self.clear_failure(state_dir)?;
-        remove_files(&select_outdated(list_backups(state_dir, membership), &path))
+        self.clear_recorded_backup_failure(state_dir)?;
+        remove_files(&select_backups_to_prune(list_backups(state_dir, membership), &path))
     }
 
-    fn clear_failure(&mut self, state_dir: &Path) -> Result<()> {
+    fn clear_recorded_backup_failure(&mut self, state_dir: &Path) -> Result<()> {
         self.has_last_attempt_failed = false;
         FabricFileName::BackupError.remove(state_dir)
     }
 
-    fn save_failure(&mut self, state_dir: &Path, error: &Error) {
+    fn record_backup_failure(&mut self, state_dir: &Path, error: &Error) {
         // One request may go unanswered during an election.
         let may_pass = error.kind() == ErrorKind::Unreachable && !self.has_last_attempt_failed;
         self.has_last_attempt_failed = true;
@@ -134,7 +134,7 @@ fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf>
 
 /// Returns the backups that `latest` makes obsolete: other backups of the same day, and all but the
 /// newest `RETENTION_DAYS - 1` of the rest. `backups` must be sorted oldest first.
-fn select_outdated(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
+fn select_backups_to_prune(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
     let day = |path: &Path| file_name_str(path).rsplit_once('-').map(|(day, _)| day.to_owned());
 
     let others = backups.into_iter().filter(|path| path != latest);
@@ -163,9 +163,11 @@ mod tests {
         let mut backups: Vec<_> = (1..=9).map(|day| file(day, "b")).collect();
         backups.push(file(9, "a"));
         assert_eq!(
-            select_outdated(backups, &file(9, "a")),
+            select_backups_to_prune(backups, &file(9, "a")),
             [file(9, "b"), file(1, "b"), file(2, "b")]
         );
-        assert!(select_outdated(vec![file(1, "a"), file(30, "a")], &file(30, "a")).is_empty());
+        assert!(
+            select_backups_to_prune(vec![file(1, "a"), file(30, "a")], &file(30, "a")).is_empty()
+        );
     }
 }

@@ -26,13 +26,13 @@ pub fn choose_and_stage_credentials(
     let former_etcd = &known.first().unwrap_or(backed_up).etcd;
 
     let mut first_error = None;
-    for credentials in list_candidates(host, &known, former_etcd)? {
-        if let Err(error) = credentials.stage_and_read_fabric(staging_dir) {
+    for credentials in list_etcd_credentials_to_try(host, &known, former_etcd)? {
+        if let Err(error) = credentials.stage_credentials_and_read_fabric_record(staging_dir) {
             first_error.get_or_insert(error);
             continue;
         }
         for former in &known {
-            former.require_down_if_replaced(&credentials.etcd, fabric, staging_dir)?;
+            former.require_old_etcd_down_if_replaced(&credentials.etcd, fabric, staging_dir)?;
         }
         return Ok(credentials);
     }
@@ -42,7 +42,7 @@ pub fn choose_and_stage_credentials(
         .with_hint(format!(
             "if the etcd has new credentials, add `{}` with --kv-user and --kv-password-file, or \
              with --kv-cacert, --kv-cert and --kv-key",
-            format_location_options(former_etcd)
+            format_kv_url_and_prefix_flags(former_etcd)
         ))
         .with_hint("if it has new URLs, pass those to --kv"))
 }
@@ -58,14 +58,14 @@ fn list_known_credentials(
         return Ok(vec![backed_up.clone()]);
     };
     let saved = EtcdCredentials::from_store_config(&etcd.store_config(host.state_dir())?)?;
-    let mut known = vec![saved, backed_up.clone().with_location_of(etcd)];
+    let mut known = vec![saved, backed_up.clone().with_urls_and_prefix_of(etcd)];
     known.dedup_by(|later, earlier| later.has_same_secrets(earlier));
     Ok(known)
 }
 
 /// Lists the credentials to try. Those that the command names are the only ones, so that a mistake
 /// in them is reported.
-fn list_candidates(
+fn list_etcd_credentials_to_try(
     host: &LockedLocalHost<'_>,
     known: &[EtcdCredentials],
     former_etcd: &ExternalEtcdConfig,
@@ -82,16 +82,16 @@ fn list_candidates(
     // Only the command itself changes the URLs of an etcd that the host knows.
     if host.options.remote.kv.is_empty() {
         if let Some(membership) = &host.membership {
-            configured = membership.replace_former_urls(configured)?;
+            configured = membership.substitute_current_etcd_urls(configured)?;
         }
-        let location = former_etcd.to_location()?;
+        let location = former_etcd.to_store_config_without_credentials()?;
         if !configured.is_same_store(&location) {
             return Err(Error::conflict(
                 "this host is configured with a different shared store than the fabric's",
             )
             .with_hint(format!(
                 "pass `{}`, or the etcd's new URLs",
-                format_location_options(former_etcd)
+                format_kv_url_and_prefix_flags(former_etcd)
             )));
         }
         configured.access.endpoints = location.access.endpoints;
@@ -99,9 +99,9 @@ fn list_candidates(
 
     let read_credentials = |config: &SharedStoreConfig| {
         let credentials = EtcdCredentials::from_store_config(config)?;
-        Ok::<_, Error>(credentials.with_omitted_urls_of(former_etcd))
+        Ok::<_, Error>(credentials.with_full_url_list_if_subset(former_etcd))
     };
-    if etcd_credentials::names_credentials(host.options) {
+    if etcd_credentials::command_line_specifies_credentials(host.options) {
         return Ok(vec![read_credentials(&configured)?]);
     }
 
@@ -116,8 +116,8 @@ fn list_candidates(
         candidates.extend(read_credentials(&configured).ok());
     }
     for credentials in known {
-        if !credentials.loses_tls_at(&anonymous.etcd) {
-            candidates.push(credentials.clone().with_location_of(&anonymous.etcd));
+        if !credentials.would_successor_etcd_drop_tls(&anonymous.etcd) {
+            candidates.push(credentials.clone().with_urls_and_prefix_of(&anonymous.etcd));
         }
     }
     if !configured.has_credentials() {
@@ -129,7 +129,7 @@ fn list_candidates(
 
 /// Returns whether the etcd's user may write the announcements of `netpipe service`. etcd checks the
 /// rights of a transaction even if its comparison fails, as this one always does.
-pub fn may_write_announcements(admin: &FabricAdminClient) -> Result<bool> {
+pub fn may_etcd_user_write_service_keys(admin: &FabricAdminClient) -> Result<bool> {
     let key = SERVICES_KEY_PREFIX.as_bytes();
     let impossible_revision = -1;
     let never = Txn::when([Compare::mod_revision_equals(key, impossible_revision)]);
@@ -140,7 +140,7 @@ pub fn may_write_announcements(admin: &FabricAdminClient) -> Result<bool> {
     }
 }
 
-fn format_location_options(etcd: &ExternalEtcdConfig) -> String {
+fn format_kv_url_and_prefix_flags(etcd: &ExternalEtcdConfig) -> String {
     if etcd.prefix.is_empty() {
         command!("--kv", etcd.urls).into()
     } else {

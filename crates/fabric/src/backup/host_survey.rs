@@ -68,13 +68,13 @@ impl HostListSnapshot {
         }
     }
 
-    fn removal_of(&self, key: &HexBytes32) -> Option<&HostRemovalRecord> {
+    fn find_host_removal_record(&self, key: &HexBytes32) -> Option<&HostRemovalRecord> {
         let RemovedHosts(removals) = &self.removed;
         removals.get(key)
     }
 
-    fn reports_removed(&self, key: &HexBytes32) -> bool {
-        self.removal_of(key).is_some()
+    fn lists_host_as_removed(&self, key: &HexBytes32) -> bool {
+        self.find_host_removal_record(key).is_some()
     }
 
     fn hosts_by_name(&self) -> &BTreeMap<String, (NodeRecord, VtepRecord)> {
@@ -114,11 +114,11 @@ pub fn fetch_all_host_lists(
     // Query in rounds, because each response may name hosts that nobody has mentioned before.
     let mut queried_addresses = BTreeSet::new();
     while queried_addresses.len() < MAX_QUERIED_HOSTS {
-        let batch = take_next_batch(backup, &responses, &mut queried_addresses);
+        let batch = take_next_addresses_to_query(backup, &responses, &mut queried_addresses);
         if batch.is_empty() {
             break;
         }
-        for response in fetch_in_parallel(staging_dir, ca, &backup.fabric, &batch)? {
+        for response in fetch_host_lists_in_parallel(staging_dir, ca, &backup.fabric, &batch)? {
             responses.insert(response.key, response.host_list);
         }
     }
@@ -128,7 +128,7 @@ pub fn fetch_all_host_lists(
 
 /// Returns the addresses to query next, and adds them to `queried_addresses`. Includes hosts that
 /// another host reports as removed, because that report may be false.
-fn take_next_batch(
+fn take_next_addresses_to_query(
     backup: &HostListSnapshot,
     responses: &HostListsByRespondingHost,
     queried_addresses: &mut BTreeSet<IpAddr>,
@@ -153,7 +153,7 @@ fn take_next_batch(
     batch
 }
 
-fn fetch_in_parallel(
+fn fetch_host_lists_in_parallel(
     staging_dir: &Path,
     ca: &FabricCa,
     fabric: &FabricRecord,
@@ -190,7 +190,7 @@ fn fetch_host_list(
     };
 
     let chain = channel.peer_certificate_chain();
-    match identify_issuer(&chain, ca) {
+    match classify_certificate_issuer(&chain, ca) {
         CertificateIssuer::RestoredCa => Ok(request_host_list(&mut channel, &chain, fabric)),
         CertificateIssuer::LaterCa => Err(ca_replaced_error()),
         CertificateIssuer::Unknown => Ok(None),
@@ -202,7 +202,7 @@ fn connect_to_host(staging_dir: &Path, address: SocketAddr) -> Result<ControlCha
     ControlChannel::connect_unverified(address, &protocol::read_tls_identity(staging_dir)?)
 }
 
-fn identify_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer {
+fn classify_certificate_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer {
     let Ok(restored_ca) = pki::pem_to_der(&ca.certificate) else {
         return CertificateIssuer::Unknown;
     };
@@ -254,12 +254,12 @@ fn filter_out_removed_responders(
 ) -> Result<HostListsByRespondingHost> {
     // The backup is trusted, so apply its removals first. A host that it lists as removed then
     // cannot accuse others.
-    responses.retain(|key, _| !backup.reports_removed(key));
+    responses.retain(|key, _| !backup.lists_host_as_removed(key));
     require_no_mutual_removals(&responses)?;
 
     let mut removed_responders = BTreeSet::new();
     for key in responses.keys() {
-        if responses.values().any(|list| list.reports_removed(key)) {
+        if responses.values().any(|list| list.lists_host_as_removed(key)) {
             removed_responders.insert(*key);
         }
     }
@@ -273,8 +273,8 @@ fn require_no_mutual_removals(responses: &HostListsByRespondingHost) -> Result<(
     for (first_key, first_list) in responses {
         for (second_key, second_list) in responses {
             if first_key != second_key
-                && let Some(second_removal) = first_list.removal_of(second_key)
-                && let Some(first_removal) = second_list.removal_of(first_key)
+                && let Some(second_removal) = first_list.find_host_removal_record(second_key)
+                && let Some(first_removal) = second_list.find_host_removal_record(first_key)
             {
                 return Err(mutual_removal_error(&second_removal.name, &first_removal.name));
             }
@@ -308,9 +308,11 @@ pub fn merge_backup_and_peer_host_lists(
     // Go through the lists from newest to oldest. The first to claim a name, a number or a key
     // keeps it.
     let mut hosts = FabricHosts::default();
-    for host_list in current_lists_newest_first(backup, responses) {
+    for host_list in host_lists_since_backup_newest_first(backup, responses) {
         for (name, (node, vtep)) in host_list.hosts_by_name() {
-            if !removals.contains_key(&node.key) && can_add_host(&hosts, name, node) {
+            if !removals.contains_key(&node.key)
+                && is_host_entry_valid_and_unique(&hosts, name, node)
+            {
                 hosts.0.insert(name.clone(), without_manager_role(node, vtep));
             }
         }
@@ -320,7 +322,7 @@ pub fn merge_backup_and_peer_host_lists(
 
 /// Returns the backup's list and the responses, newest first. Omits lists older than the backup: a
 /// host that has been off since then may still list a host that left long ago.
-fn current_lists_newest_first<'a>(
+fn host_lists_since_backup_newest_first<'a>(
     backup: &'a HostListSnapshot,
     responses: &'a HostListsByRespondingHost,
 ) -> Vec<&'a HostListSnapshot> {
@@ -331,7 +333,7 @@ fn current_lists_newest_first<'a>(
     lists
 }
 
-fn can_add_host(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
+fn is_host_entry_valid_and_unique(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let FabricHosts(hosts_by_name) = hosts;
     let mut other_nodes = hosts_by_name.values().map(|(other, _)| other);
     is_valid_name(name, MAX_HOST_NAME_LEN, HOST_NAME_SYMBOLS, HOST_NAME_SYMBOLS)
@@ -370,7 +372,8 @@ impl FabricAdminClient {
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
         let records = build_host_put_ops(name, node, vtep)?;
-        let txn = Txn::when([Compare::key_missing(keys::node_enrolment_key(name))]).then(records);
+        let txn = Txn::when([Compare::key_missing_txn_guard(keys::node_enrolment_key(name))])
+            .then(records);
         if self.kv.txn(&txn)?.succeeded {
             self.grant_host_access(name, node.key)?;
         }
@@ -394,12 +397,12 @@ impl FabricAdminClient {
             return Err(removed_hosts::host_removed_error());
         }
 
-        if let Some((registered_name, _)) = hosts.find_by_key_digest(node.key) {
+        if let Some((registered_name, _)) = hosts.find_host_by_public_key_digest(node.key) {
             // Grant access again, because an earlier attempt may have stopped after registering the
             // host but before granting access.
             return self.grant_host_access(registered_name, node.key);
         }
-        if !can_add_host(&hosts, name, node) {
+        if !is_host_entry_valid_and_unique(&hosts, name, node) {
             return Err(removed_hosts::host_removed_error());
         }
         self.add_host_if_missing(name, &without_manager_role(node, vtep))
@@ -429,8 +432,8 @@ impl FabricAdminClient {
         // Widen the period by the allowed clock skew at both ends: issued since the backup, but not
         // since the restore.
         let earliest = restore.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS);
-        Ok(pki::was_issued_since(certificate, &ca, earliest)
-            && !pki::was_issued_since(certificate, &ca, restore.at + MAX_CLOCK_SKEW_SECS))
+        Ok(pki::is_valid_and_issued_since(certificate, &ca, earliest)
+            && !pki::is_valid_and_issued_since(certificate, &ca, restore.at + MAX_CLOCK_SKEW_SECS))
     }
 }
 

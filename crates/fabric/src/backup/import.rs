@@ -49,8 +49,8 @@ impl FabricAdminClient {
     ) -> Result<()> {
         let local_host = &membership.name;
         let store_lacks_fabric = fabric::read_fabric_record(&self.kv)?.is_none();
-        if store_lacks_fabric && !self.has_imported(contents.backup)? {
-            self.put_missing_keys(contents, local_host)?;
+        if store_lacks_fabric && !self.is_backup_already_imported(contents.backup)? {
+            self.write_backup_keys_missing_from_store(contents, local_host)?;
         }
 
         let own_key = self.register_restoring_host(&contents.hosts, local_host)?;
@@ -60,16 +60,16 @@ impl FabricAdminClient {
             if let Some(container_ips) = &contents.container_ips {
                 self.retain_docker_addresses_of_lost_machine(local_host, container_ips)?;
             }
-            self.import_newcomer_records(local_host, key, join_request)?;
+            self.import_records_of_new_restoring_host(local_host, key, join_request)?;
         }
         self.put_removed_hosts(&contents.removed)?;
 
         if store_lacks_fabric {
-            self.restore_hosts(contents, local_host)?;
+            self.register_current_and_delete_gone_hosts(contents, local_host)?;
             let backup = contents.backup;
             restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
             // Any host may have been a manager since the backup, and so may have the CA's key.
-            self.add_ca_key_holders(&membership.fabric, &contents.hosts)?;
+            self.record_all_hosts_as_ca_key_holders(&membership.fabric, &contents.hosts)?;
         }
 
         self.kv.put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
@@ -77,7 +77,7 @@ impl FabricAdminClient {
         self.revoke_removed_managers(&contents.removed)
     }
 
-    fn import_newcomer_records(
+    fn import_records_of_new_restoring_host(
         &self,
         name: &str,
         key: HexBytes32,
@@ -111,7 +111,9 @@ impl FabricAdminClient {
             holder.token = NEXT_POOL_TOKEN.into();
             holder.has_id_or_name().then(|| holder.to_note(name))
         };
-        for (network, ip, record) in registry.used_address_results(None)?.into_iter().flatten() {
+        for (network, ip, record) in
+            registry.list_used_addresses_with_decode_errors(None)?.into_iter().flatten()
+        {
             if !container_ips.contains(&ip) && record.note.as_deref().and_then(retain).is_some() {
                 registry.edit_reservation_note(&network, ip, retain)?;
             }
@@ -128,7 +130,11 @@ impl FabricAdminClient {
 
     /// Records that all `hosts` may have the CA's private key. Only for a store that lacks the
     /// fabric's settings: `update_ca_record` fails there, so no manager can change the record.
-    fn add_ca_key_holders(&self, settings: &FabricRecord, hosts: &FabricHosts) -> Result<()> {
+    fn record_all_hosts_as_ca_key_holders(
+        &self,
+        settings: &FabricRecord,
+        hosts: &FabricHosts,
+    ) -> Result<()> {
         let mut record = CaRecord::read(&self.kv, settings)?;
         let host_keys = hosts.0.values().map(|(node, _)| node.key);
         record.holders.extend(host_keys);
@@ -176,7 +182,11 @@ impl FabricAdminClient {
 
     /// Registers the current hosts, and then deletes the records of the backup's hosts that are
     /// gone. A host is identified by its key, so it is gone even if a later host has its name.
-    fn restore_hosts(&self, contents: &RestoredStoreContents<'_>, local_host: &str) -> Result<()> {
+    fn register_current_and_delete_gone_hosts(
+        &self,
+        contents: &RestoredStoreContents<'_>,
+        local_host: &str,
+    ) -> Result<()> {
         let FabricHosts(current_hosts) = &contents.hosts;
         for (name, records) in current_hosts {
             self.add_host_if_missing(name, records)?;
@@ -191,7 +201,7 @@ impl FabricAdminClient {
             if name == local_host && contents.newcomer.is_some() {
                 continue;
             }
-            let is_gone = contents.hosts.find_by_key_digest(node.key).is_none();
+            let is_gone = contents.hosts.find_host_by_public_key_digest(node.key).is_none();
             if is_gone {
                 self.delete_host_records(&registry, name)?;
                 self.kv.delete(&keys::host_machine_id_key(name))?;
@@ -202,7 +212,7 @@ impl FabricAdminClient {
 
     /// Returns whether an interrupted restore has written all records of `backup` already. Hosts
     /// have since deleted those that were outdated, and a second import would bring them back.
-    fn has_imported(&self, backup: &FabricBackup) -> Result<bool> {
+    fn is_backup_already_imported(&self, backup: &FabricBackup) -> Result<bool> {
         let pair = self.kv.get(&keys::last_restore_key())?;
         let record = pair.as_ref().and_then(RestoreRecord::from_key_value);
         Ok(record.is_some_and(|record| {
@@ -212,13 +222,14 @@ impl FabricAdminClient {
 
     /// Writes the backup's keys that the store lacks, except the fabric's settings and the hosts'
     /// node and VTEP records.
-    fn put_missing_keys(
+    fn write_backup_keys_missing_from_store(
         &self,
         contents: &RestoredStoreContents<'_>,
         local_host: &str,
     ) -> Result<()> {
         let is_settings_or_host_key = |key: &[u8]| {
-            key == keys::fabric_settings_key() || keys::parse_node_or_vtep(key).is_some()
+            key == keys::fabric_settings_key()
+                || keys::parse_kind_and_host_from_fabric_key(key).is_some()
         };
         let pairs: Vec<_> = contents
             .backup

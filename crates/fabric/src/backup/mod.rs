@@ -85,7 +85,7 @@ fn should_back_up_key(key: &[u8]) -> bool {
 
 /// Returns whether the store's user may read the announcements of `netpipe service`, which lie
 /// outside netpipe's prefix.
-fn may_read_announcements(admin: &FabricAdminClient) -> Result<bool> {
+fn may_etcd_user_read_service_keys(admin: &FabricAdminClient) -> Result<bool> {
     let request = RangeRequest::for_prefix(service_announcement::SERVICES_KEY_PREFIX).with_limit(1);
     match admin.kv.range(&request).map_err(Error::from) {
         Err(error) if is_permission_denied(&error) => Ok(false),
@@ -101,7 +101,7 @@ fn read_store_into_backup(
     state_dir: &Path,
     etcd: Option<&SharedStoreConfig>,
 ) -> Result<FabricBackup> {
-    let ca = FabricCa::recover_and_read(state_dir)?;
+    let ca = FabricCa::finish_pending_install_and_read_ca(state_dir)?;
     if ca.key.is_none() {
         return Err(
             Error::failed("this manager does not have the CA's key yet").with_hint("try again")
@@ -110,7 +110,7 @@ fn read_store_into_backup(
 
     let prefixes = if admin.runs_own_store {
         vec![Vec::new()]
-    } else if may_read_announcements(admin)? {
+    } else if may_etcd_user_read_service_keys(admin)? {
         vec![keys::root_prefix(), service_announcement::SERVICES_KEY_PREFIX.into()]
     } else {
         vec![keys::root_prefix()]

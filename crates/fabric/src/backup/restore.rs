@@ -40,12 +40,12 @@ pub fn restore(
     underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<FabricRestoreOutcome> {
-    let backup = FabricBackup::read(path).map_err(add_unchanged_hint)?;
-    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
-    let stage = RestoreStagingDir::create(&host, &backup).map_err(add_unchanged_hint)?;
+    let backup = FabricBackup::read(path).map_err(add_nothing_has_changed_hint)?;
+    let host = LockedLocalHost::lock_host_finishing_killed_leave(options, interrupt)?;
+    let stage = RestoreStagingDir::create(&host, &backup).map_err(add_nothing_has_changed_hint)?;
 
     print("querying the other hosts, and building the store from the backup");
-    let prepared = stage.build_store(underlay_options).map_err(add_unchanged_hint)?;
+    let prepared = stage.build_store(underlay_options).map_err(add_nothing_has_changed_hint)?;
 
     print("switching this host to the restored store");
     let enrolment = match &host.membership {
@@ -83,7 +83,7 @@ pub fn restore(
     Ok(FabricRestoreOutcome { hosts, missing, backup_at: backup.taken, enrolment })
 }
 
-fn add_unchanged_hint(error: Error) -> Error {
+fn add_nothing_has_changed_hint(error: Error) -> Error {
     let has_changed_etcd =
         error.hints().iter().any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT));
     if has_changed_etcd { error } else { error.with_hint("nothing has changed") }
@@ -95,7 +95,8 @@ fn wait_for_hosts_to_reconnect(
     EnrolmentOutcome { ctx, .. }: &EnrolmentOutcome,
     running: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
-    let retry_timer = ctx.interrupt.retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+    let retry_timer =
+        ctx.interrupt.new_interruptible_retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
     let list_missing = || {
         let kv = ctx.records.kv()?;
         let hosts = FabricHosts::read(kv)?.0.into_keys();

@@ -98,8 +98,8 @@ fn choose_backup_or_newer_local_ca(
             .with_hint("run `netpipe fabric leave` here, and then restore again"));
     }
 
-    let local_ca = FabricCa::recover_and_read(host.state_dir())?;
-    let trusted_digest = ca::read_trusted_digest(host.state_dir())?;
+    let local_ca = FabricCa::finish_pending_install_and_read_ca(host.state_dir())?;
+    let trusted_digest = ca::read_trusted_ca_digest(host.state_dir())?;
     if backup.ca.digest()? == trusted_digest || backup.ca.is_successor_of(trusted_digest) {
         Ok(backup.ca.clone())
     } else if local_ca.key.is_some() {

@@ -45,7 +45,7 @@ impl RestoreStagingDir<'_> {
         self.ca.install(state_dir)?;
         // Setting `is_member_superseded` makes the controller replace the data of this host's store
         // member with the restored data. The controller then clears the flag.
-        FabricMembership::update_file(state_dir, |stored| {
+        FabricMembership::update_membership_file(state_dir, |stored| {
             *stored =
                 FabricMembership { is_member_superseded: membership.votes, ..membership.clone() };
         })?;
@@ -56,7 +56,8 @@ impl RestoreStagingDir<'_> {
                 .map(|current| current.is_none_or(|current| !current.is_member_superseded))
         };
         controller_process::start(state_dir)?;
-        let retry_timer = Interrupt::default().retry_timer(SWITCH_TIMEOUT, POLL_INTERVAL);
+        let retry_timer =
+            Interrupt::default().new_interruptible_retry_timer(SWITCH_TIMEOUT, POLL_INTERVAL);
         while !has_switched()? && retry_timer.sleep_before_retry()? {}
 
         join::apply_options_and_finish_enrolment(self.host, membership, UnderlayOptions::default())
@@ -80,25 +81,28 @@ impl RestoreStagingDir<'_> {
             if FabricFileName::Membership.path(state_dir).exists() {
                 error.with_hint(FINISH_RESTORE_HINT)
             } else if membership.etcd.is_some() {
-                let _ = host.delete_membership();
+                let _ = host.delete_membership_and_use_local_store();
                 error.with_hint(PARTIAL_ETCD_RESTORE_HINT)
             } else {
                 let remote_rollback = Ok(());
                 host.roll_back_after_error(error, remote_rollback)
             }
         };
-        self.install_files_and_switch(prepared).map_err(handle_failure)
+        self.install_keys_and_switch_to_new_store(prepared).map_err(handle_failure)
     }
 
-    fn install_files_and_switch(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
+    fn install_keys_and_switch_to_new_store(
+        &self,
+        prepared: &StagedStore,
+    ) -> Result<EnrolmentOutcome> {
         let membership = &prepared.membership;
         let state_dir = self.host.state_dir();
-        let setup = self.host.plan_setup()?;
+        let setup = self.host.plan_netpipe_setup_command()?;
 
         FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
         self.ca.install(state_dir)?;
         if let Some(authority) = self.ca.signer()? {
-            LockedCaFiles::lock_and_recover(state_dir)?
+            LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?
                 .renew_due_certificates(&authority, membership)?;
         }
         if let Some(key) = &prepared.wireguard {

@@ -75,7 +75,7 @@ impl ActingManager {
 
     /// Performs at most one change of the managers, the voters or the CA. `live_hosts` are the
     /// hosts whose agents are running. Returns whether more may follow soon.
-    pub fn run_next_step(
+    pub fn apply_next_manager_voter_or_ca_change(
         &mut self,
         admin: &FabricAdminClient,
         state_dir: &Path,
@@ -83,32 +83,37 @@ impl ActingManager {
         live_hosts: &BTreeSet<String>,
     ) -> Result<bool> {
         let snapshot = self.read_snapshot(admin, live_hosts)?;
-        let role_states = self.refresh_role_states(&snapshot, local_host, live_hosts);
+        let role_states =
+            self.update_timers_and_list_host_role_states(&snapshot, local_host, live_hosts);
 
         // Keep the fabric's list of managers current before anything else.
         let has_published = self.publish_changed_manager_addresses(admin, &snapshot)?;
         if has_published {
             return Ok(true);
         }
-        self.notify_unreachable_hosts(state_dir, &snapshot);
+        self.send_manager_ips_to_unreachable_hosts(state_dir, &snapshot);
 
         // Plan the next step, but let a pending change of the CA go first. The exception is the
         // removal of a member, whose host would not get the new CA's key.
         let members = snapshot.members.as_deref();
         let step = role_planner::plan_next_manager_or_voter_change(&role_states, members);
         let may_replace_ca = !matches!(step, Some(RoleStep::RemoveMember(_)));
-        let has_updated_ca =
-            admin.reconcile_ca(state_dir, local_host, &snapshot.hosts, may_replace_ca)?;
+        let has_updated_ca = admin.record_key_holders_and_rotate_ca_if_due(
+            state_dir,
+            local_host,
+            &snapshot.hosts,
+            may_replace_ca,
+        )?;
         if has_updated_ca {
             return Ok(true);
         }
 
         let Some(step) = step else {
-            return Ok(may_promote_soon(&snapshot, &role_states));
+            return Ok(may_promote_raft_learner_soon(&snapshot, &role_states));
         };
         // If a host that is to become a manager does not accept connections, nothing is applied.
         // The next round then plans without that host.
-        if self.probe_candidates(&step, &snapshot) {
+        if self.probe_manager_candidates_reachable(&step, &snapshot) {
             tracing::info!(?step, "changing the managers");
             apply_manager_or_raft_member_change(admin, step, &snapshot.hosts)?;
         }
@@ -136,20 +141,24 @@ impl ActingManager {
     }
 
     /// Updates the timers, and returns the planner's input for each host, sorted by host number.
-    fn refresh_role_states(
+    fn update_timers_and_list_host_role_states(
         &mut self,
         snapshot: &StoreSnapshot,
         local_host: &str,
         live_hosts: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
-        self.member_startups.retain_hosts(|key| snapshot.hosts.find_by_key_digest(key).is_some());
+        self.member_startups.drop_timers_of_departed_hosts(|key| {
+            snapshot.hosts.find_host_by_public_key_digest(key).is_some()
+        });
 
         let now = Instant::now();
         let mut states = Vec::new();
         for (name, (node, vtep)) in snapshot.hosts_by_name() {
             // This host counts as running even if its own agent has no lease at the moment.
             let agent_runs = name == local_host || live_hosts.contains(name);
-            states.push(self.refresh_role_state(snapshot, name, node, vtep, agent_runs, now));
+            states.push(self.update_timers_and_get_host_role_state(
+                snapshot, name, node, vtep, agent_runs, now,
+            ));
         }
         states.sort_by_key(|state| state.number);
         states
@@ -157,7 +166,7 @@ impl ActingManager {
 
     /// Updates one host's timers, and returns its state. A host whose store member does not work
     /// counts as lost.
-    fn refresh_role_state(
+    fn update_timers_and_get_host_role_state(
         &mut self,
         snapshot: &StoreSnapshot,
         name: &str,
@@ -169,9 +178,13 @@ impl ActingManager {
         let is_agent_lost = !agent_runs
             && start_or_read_unreachable_timer(&mut self.unreachable_since, name)
                 >= MANAGER_LOST_TIMEOUT;
-        let member = snapshot.member_of(node);
-        let lateness =
-            self.member_startups.update_and_classify(node.key, node.manager, member, now);
+        let member = snapshot.find_raft_member_of_node(node);
+        let lateness = self.member_startups.update_timer_and_classify_lateness(
+            node.key,
+            node.manager,
+            member,
+            now,
+        );
 
         // If a host is the only voter, ignore its report that its store member fails. That member
         // responds to this manager, so it has recovered, and a replacement would be no safer.
@@ -219,7 +232,11 @@ impl ActingManager {
 
     /// Returns whether every host that `step` appoints, if any, accepts connections. A host that
     /// does not is skipped in the next plans.
-    fn probe_candidates(&mut self, step: &RoleStep, snapshot: &StoreSnapshot) -> bool {
+    fn probe_manager_candidates_reachable(
+        &mut self,
+        step: &RoleStep,
+        snapshot: &StoreSnapshot,
+    ) -> bool {
         let RoleStep::Appoint(candidates) = step else {
             return true;
         };
@@ -232,7 +249,11 @@ impl ActingManager {
 
     /// Sends the managers' addresses to unreachable hosts, because every manager that they knew may
     /// have moved or been replaced. Skips hosts behind NAT.
-    fn notify_unreachable_hosts(&mut self, state_dir: &Path, snapshot: &StoreSnapshot) {
+    fn send_manager_ips_to_unreachable_hosts(
+        &mut self,
+        state_dir: &Path,
+        snapshot: &StoreSnapshot,
+    ) {
         self.notified.retain(|name, _| self.unreachable_since.contains_key(name));
 
         for name in self.hosts_due_for_notification() {
@@ -240,7 +261,7 @@ impl ActingManager {
             if let Some((_, vtep)) = snapshot.hosts_by_name().get(&name)
                 && !vtep.behind_nat
             {
-                send_managers_in_background(state_dir, &snapshot.fabric, vtep.address);
+                send_manager_list_in_background(state_dir, &snapshot.fabric, vtep.address);
             }
         }
     }
@@ -266,16 +287,16 @@ impl StoreSnapshot {
         &self.hosts.0
     }
 
-    fn own_members(&self) -> &[RaftMemberStatus] {
+    fn raft_members_or_empty(&self) -> &[RaftMemberStatus] {
         self.members.as_deref().unwrap_or_default()
     }
 
-    fn member_of(&self, node: &NodeRecord) -> Option<&RaftMemberStatus> {
-        self.own_members().iter().find(|member| Some(member.id) == node.member)
+    fn find_raft_member_of_node(&self, node: &NodeRecord) -> Option<&RaftMemberStatus> {
+        self.raft_members_or_empty().iter().find(|member| Some(member.id) == node.member)
     }
 
     fn voter_count(&self) -> usize {
-        self.own_members().iter().filter(|member| member.votes).count()
+        self.raft_members_or_empty().iter().filter(|member| member.votes).count()
     }
 
     /// Returns the managers' addresses. In the fabric's own store, only voters count.
@@ -283,7 +304,7 @@ impl StoreSnapshot {
         let is_external_etcd = self.members.is_none();
         let mut addresses = Vec::new();
         for (node, vtep) in self.hosts_by_name().values() {
-            let votes = self.member_of(node).is_some_and(|member| member.votes);
+            let votes = self.find_raft_member_of_node(node).is_some_and(|member| member.votes);
             if node.manager && (is_external_etcd || votes) {
                 addresses.push(vtep.address);
             }
@@ -293,15 +314,15 @@ impl StoreSnapshot {
 }
 
 /// Returns whether a learner may soon be promoted: the store has one, and every manager is live.
-fn may_promote_soon(snapshot: &StoreSnapshot, role_states: &[HostRoleState]) -> bool {
-    let has_learner = snapshot.own_members().iter().any(|member| !member.votes);
+fn may_promote_raft_learner_soon(snapshot: &StoreSnapshot, role_states: &[HostRoleState]) -> bool {
+    let has_learner = snapshot.raft_members_or_empty().iter().any(|member| !member.votes);
     let mut managers = role_states.iter().filter(|state| state.is_manager);
     has_learner && managers.all(|manager| manager.is_live)
 }
 
 /// Sends the fabric's record, which lists the managers, to the host at `ip` without waiting for the
 /// answer. The receiver is not authenticated, because the managers' addresses are not secret.
-fn send_managers_in_background(state_dir: &Path, fabric: &FabricRecord, ip: IpAddr) {
+fn send_manager_list_in_background(state_dir: &Path, fabric: &FabricRecord, ip: IpAddr) {
     let address = SocketAddr::new(ip, fabric.control_port);
     let state_dir = state_dir.to_owned();
     let request = ControlRequest::Managers(fabric.clone());
@@ -346,7 +367,7 @@ fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts,
         reachability::probe_tcp_port(SocketAddr::new(vtep.address, port))
             == TcpProbeResult::Accepted
     };
-    accepts(fabric.control_port) && accepts(fabric.client_port())
+    accepts(fabric.control_port) && accepts(fabric.store_client_port())
 }
 
 fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name: &str) -> Duration {

@@ -19,7 +19,7 @@ impl Controller {
     /// otherwise by asking a manager.
     pub(super) fn renew_certificates_if_due(&self, membership: &FabricMembership) -> Result<()> {
         let state_dir = &self.state_dir;
-        let files = LockedCaFiles::lock_and_recover(state_dir)?;
+        let files = LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?;
         if let Some(authority) = files.read()?.signer()? {
             return files.renew_due_certificates(&authority, membership);
         }
@@ -35,7 +35,7 @@ impl Controller {
         );
         let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
 
-        let files = LockedCaFiles::lock_and_recover(state_dir)?;
+        let files = LockedCaFiles::lock_ca_files_and_finish_install(state_dir)?;
         pki::require_half_lifetime_left(&renewed.certificate, &files.read()?.certificate)?;
         FabricFileName::Certificate.write(state_dir, &renewed.certificate)
     }
@@ -49,7 +49,7 @@ impl Controller {
             &ControlRequest::AuthorityKey,
         )?;
 
-        let files = LockedCaFiles::lock_and_recover(&self.state_dir)?;
+        let files = LockedCaFiles::lock_ca_files_and_finish_install(&self.state_dir)?;
         let mut ca = files.read()?;
         ca.key = Some(key);
         files.install(&ca, None)
@@ -58,7 +58,7 @@ impl Controller {
     /// Saves the store's list of removed hosts in a local file, and records in the store which CA
     /// this host has. While the store is unreachable or names a different CA, polls the managers
     /// instead of recording the CA.
-    pub(super) fn sync_removals_and_ca(
+    pub(super) fn save_removed_hosts_and_report_own_ca(
         &self,
         membership: &FabricMembership,
         cache: &KvCache,
@@ -66,15 +66,16 @@ impl Controller {
         let state_dir = &self.state_dir;
         let managers =
             self.hosts.0.values().filter(|(node, _)| node.manager).map(|(_, vtep)| vtep.address);
-        let removed = cache.read_contents(|contents| {
+        let removed = cache.with_read_locked_contents(|contents| {
             RemovedHosts::from_key_values(contents.iter_prefix(&keys::removed_hosts_prefix()))
         });
         removed_hosts::add_to_removed_hosts_file(state_dir, &removed)?;
 
-        let trusted = ca::read_trusted_digest(state_dir)?;
+        let trusted = ca::read_trusted_ca_digest(state_dir)?;
         let key = keys::ca_record_key();
-        let record =
-            cache.read_contents(|contents| decode::<CaRecord>(&key, &contents.get(&key)?).ok());
+        let record = cache.with_read_locked_contents(|contents| {
+            decode::<CaRecord>(&key, &contents.get(&key)?).ok()
+        });
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
             self.removal_poller.resume_polling(membership, managers);
             return Ok(());
@@ -82,8 +83,9 @@ impl Controller {
 
         self.removal_poller.pause_polling();
         let key = keys::vtep_key(&membership.name);
-        let vtep =
-            cache.read_contents(|contents| decode::<VtepRecord>(&key, &contents.get(&key)?).ok());
+        let vtep = cache.with_read_locked_contents(|contents| {
+            decode::<VtepRecord>(&key, &contents.get(&key)?).ok()
+        });
         if vtep.is_some_and(|vtep| vtep.ca != Some(trusted)) {
             update_record_with_cas(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;
         }

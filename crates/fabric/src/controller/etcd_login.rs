@@ -28,19 +28,19 @@ impl EtcdLoginChecker {
     /// Starts the thread, which ends after the checker is dropped.
     pub fn start(options: HostGlobalOptions) -> Self {
         let (request_tx, request_rx) = mpsc::sync_channel(1);
-        std::thread::spawn(move || serve_requests(&options, &request_rx));
+        std::thread::spawn(move || run_etcd_login_test_loop(&options, &request_rx));
         Self { request_tx, epoch: None }
     }
 
     /// Requests a login if the store's watch fails, or after a restore.
-    pub fn request_check_if_due(&mut self, epoch: u64, is_watch_current: bool) {
+    pub fn request_etcd_login_test_if_due(&mut self, epoch: u64, is_watch_current: bool) {
         if self.epoch.replace(epoch) != Some(epoch) || !is_watch_current {
             let _ = self.request_tx.try_send(());
         }
     }
 }
 
-fn serve_requests(options: &HostGlobalOptions, request_rx: &Receiver<()>) {
+fn run_etcd_login_test_loop(options: &HostGlobalOptions, request_rx: &Receiver<()>) {
     let mut timeout = LOGIN_INTERVAL;
     while request_rx.recv_timeout(timeout) != Err(RecvTimeoutError::Disconnected) {
         timeout = match etcd_credentials::log_in_or_fetch_credentials(options) {

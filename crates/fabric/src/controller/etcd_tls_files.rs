@@ -62,8 +62,10 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
         return Ok(());
     };
     let PlannedUpdate { renewals, trial_config } =
-        plan_update(state_dir, membership, &etcd.sources)?;
-    if renewals.is_empty() || was_just_rejected(&renewals, last_rejected.as_ref()) {
+        plan_copying_renewed_tls_files(state_dir, membership, &etcd.sources)?;
+    if renewals.is_empty()
+        || were_same_renewals_recently_rejected(&renewals, last_rejected.as_ref())
+    {
         return Ok(());
     }
 
@@ -77,7 +79,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     Ok(())
 }
 
-fn plan_update(
+fn plan_copying_renewed_tls_files(
     state_dir: &Path,
     membership: &FabricMembership,
     originals: &OriginalTlsFilePaths,
@@ -88,19 +90,22 @@ fn plan_update(
     let mut renewals = Vec::new();
 
     if let Some(path) = &originals.ca
-        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdCa, path)?
+        && let Some(renewal) =
+            read_original_tls_file_if_renewed(state_dir, FabricFileName::EtcdCa, path)?
     {
         tls.ca = Some(path.clone());
         renewals.push(renewal);
     }
     if let Some(path) = &originals.key
-        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdKey, path)?
+        && let Some(renewal) =
+            read_original_tls_file_if_renewed(state_dir, FabricFileName::EtcdKey, path)?
     {
         tls.key = Some(path.clone());
         renewals.push(renewal);
     }
     if let Some(path) = &originals.certificate
-        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdCertificate, path)?
+        && let Some(renewal) =
+            read_original_tls_file_if_renewed(state_dir, FabricFileName::EtcdCertificate, path)?
     {
         tls.cert = Some(path.clone());
         renewals.push(renewal);
@@ -110,7 +115,7 @@ fn plan_update(
 
 /// Returns the new content for `copy`. `None` if its `original` is older, unreadable, untrusted or
 /// the same.
-fn find_renewal(
+fn read_original_tls_file_if_renewed(
     state_dir: &Path,
     copy: FabricFileName,
     original: &Path,
@@ -128,7 +133,10 @@ fn find_renewal(
     Ok(has_changed.then_some(Renewal { copy, text }))
 }
 
-fn was_just_rejected(renewals: &[Renewal], last_rejected: Option<&RejectedTlsFiles>) -> bool {
+fn were_same_renewals_recently_rejected(
+    renewals: &[Renewal],
+    last_rejected: Option<&RejectedTlsFiles>,
+) -> bool {
     last_rejected.is_some_and(|rejected| {
         rejected.renewals == renewals && rejected.at.elapsed() < RETRY_AFTER
     })

@@ -40,14 +40,14 @@ pub struct MemberStartupTimers {
 }
 
 impl MemberStartupTimers {
-    pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
+    pub fn drop_timers_of_departed_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
         self.first_seen.retain(|host_key, _| exists(*host_key));
         self.overdue_counts.retain(|host_key, _| exists(*host_key));
     }
 
     /// Updates the host's timer, and returns how late its member is. `member` is `None` if the host
     /// has no member in the store's cluster.
-    pub fn update_and_classify(
+    pub fn update_timer_and_classify_lateness(
         &mut self,
         host_key: HexBytes32,
         is_manager: bool,
@@ -56,21 +56,25 @@ impl MemberStartupTimers {
     ) -> StartupLateness {
         let is_starting = member.is_some_and(|member| !member.has_started);
         if is_starting {
-            return self.classify_starting_member(host_key, now);
+            return self.classify_starting_member_lateness(host_key, now);
         }
         if !is_manager {
-            return self.classify_non_manager(host_key, now);
+            return self.classify_dismissed_manager_lateness(host_key, now);
         }
 
         if member.is_some() {
-            self.record_started_member(host_key);
+            self.clear_timers_of_started_member(host_key);
         } else {
-            self.record_missing_member(host_key, now);
+            self.stop_timer_of_manager_without_member(host_key, now);
         }
         StartupLateness::Fine
     }
 
-    fn classify_starting_member(&mut self, host_key: HexBytes32, now: Instant) -> StartupLateness {
+    fn classify_starting_member_lateness(
+        &mut self,
+        host_key: HexBytes32,
+        now: Instant,
+    ) -> StartupLateness {
         let waited = now - *self.first_seen.entry(host_key).or_insert(now);
         if waited >= self.overdue_timeout(host_key) {
             StartupLateness::Overdue
@@ -82,7 +86,11 @@ impl MemberStartupTimers {
     }
 
     /// Returns `Stuck` for a dismissed manager whose member never started, until its cooldown ends.
-    fn classify_non_manager(&mut self, host_key: HexBytes32, now: Instant) -> StartupLateness {
+    fn classify_dismissed_manager_lateness(
+        &mut self,
+        host_key: HexBytes32,
+        now: Instant,
+    ) -> StartupLateness {
         self.overdue_counts.remove(&host_key);
         // A dismissed host still has the timer of the member that never started. Keeping that timer
         // is what bars the host. A host that was dismissed before its member was late is not
@@ -96,14 +104,14 @@ impl MemberStartupTimers {
         StartupLateness::Fine
     }
 
-    fn record_started_member(&mut self, host_key: HexBytes32) {
+    fn clear_timers_of_started_member(&mut self, host_key: HexBytes32) {
         self.first_seen.remove(&host_key);
         self.overdue_counts.remove(&host_key);
     }
 
     /// Stops the timer of a manager that has no member. If its last member was removed while
     /// overdue, the next one gets more time.
-    fn record_missing_member(&mut self, host_key: HexBytes32, now: Instant) {
+    fn stop_timer_of_manager_without_member(&mut self, host_key: HexBytes32, now: Instant) {
         if let Some(first_seen) = self.first_seen.remove(&host_key)
             && now - first_seen >= self.overdue_timeout(host_key)
         {
@@ -153,7 +161,12 @@ mod tests {
             });
             let key = HexBytes32::sha256(&[host.key]);
             let now = begin + Duration::from_secs(seconds);
-            let state = timers.update_and_classify(key, host.is_manager, member.as_ref(), now);
+            let state = timers.update_timer_and_classify_lateness(
+                key,
+                host.is_manager,
+                member.as_ref(),
+                now,
+            );
             assert_eq!(state, expected, "after {seconds} s");
         }
     }

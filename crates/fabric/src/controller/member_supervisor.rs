@@ -64,7 +64,7 @@ enum RespondingVoters {
 }
 
 impl LocalMemberHealth {
-    pub fn needs_replacement(&self) -> bool {
+    pub fn is_local_member_lagging_or_crashing(&self) -> bool {
         let keeps_exiting = self.exits.is_some_and(|exits| {
             exits.failures >= MAX_FAILED_EXITS && exits.last_at.elapsed() < FAILURE_REPORT_DURATION
         });
@@ -95,7 +95,7 @@ impl LocalMemberHealth {
 
     /// Records the result of a read probe. The member does not count as lagging while no voter
     /// responds, because the store may then need its vote, however slow it is.
-    fn record_read_probe(&mut self, responding: RespondingVoters, now: Instant) {
+    fn update_lag_timer_from_probe(&mut self, responding: RespondingVoters, now: Instant) {
         self.lags_since = match responding {
             RespondingVoters::OnlyOthers => self.lags_since.or(Some(now)),
             RespondingVoters::Own | RespondingVoters::Nobody => None,
@@ -108,7 +108,8 @@ fn probe_own_then_other_voters(
     state_dir: &Path,
     membership: &FabricMembership,
 ) -> RespondingVoters {
-    let responds = |ip| membership.probe_store_member(state_dir, FabricFileName::Certificate, ip);
+    let responds =
+        |ip| membership.can_store_member_serve_read(state_dir, FabricFileName::Certificate, ip);
     if responds(membership.loopback_address()) {
         RespondingVoters::Own
     } else if membership.other_manager_addresses().any(responds) {
@@ -123,13 +124,13 @@ impl Controller {
     /// until it is removed from the cluster. Stops it, and fails, while it lags.
     pub(super) fn supervise_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         if membership.is_member_superseded {
-            self.replace_superseded_member(membership)?;
+            self.archive_old_member_and_install_restored(membership)?;
         }
 
-        self.stop_member_if_recovery_is_new();
+        self.stop_member_on_new_recovery_request();
         // During a recovery, this member is the only voter, so it cannot lag behind others.
         if !self.health.is_recovering {
-            self.update_lag_state(membership);
+            self.probe_voters_and_record_own_lag(membership);
         }
 
         if self.health.is_stopped_for_lag {
@@ -151,7 +152,7 @@ impl Controller {
 
     /// Records whether a recovery is requested. A new request stops the member, so that it is
     /// restarted as the only voter.
-    fn stop_member_if_recovery_is_new(&mut self) {
+    fn stop_member_on_new_recovery_request(&mut self) {
         let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_recovery_requested && !self.health.is_recovering {
             self.member = None;
@@ -195,7 +196,7 @@ impl Controller {
 
     /// Probes the voters at most once per `MANAGER_ROUND_INTERVAL`, and records whether this member
     /// lags. A non-voter or the only manager never lags.
-    fn update_lag_state(&mut self, membership: &FabricMembership) {
+    fn probe_voters_and_record_own_lag(&mut self, membership: &FabricMembership) {
         let health = &mut self.health;
         let is_voter_among_others =
             membership.votes && membership.other_manager_addresses().next().is_some();
@@ -207,14 +208,17 @@ impl Controller {
         let pause_start = *health.probe_pause_start.get_or_insert_with(Instant::now);
         if pause_start.elapsed() >= MANAGER_ROUND_INTERVAL {
             let responding = probe_own_then_other_voters(&self.state_dir, membership);
-            health.record_read_probe(responding, Instant::now());
+            health.update_lag_timer_from_probe(responding, Instant::now());
             health.probe_pause_start = None;
         }
     }
 
     /// Archives the member of a superseded store, and installs any data that `fabric restore` has
     /// prepared on this host. Each step can be repeated after a crash.
-    fn replace_superseded_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
+    fn archive_old_member_and_install_restored(
+        &mut self,
+        membership: &mut FabricMembership,
+    ) -> Result<()> {
         let state_dir = self.state_dir.clone();
         // Of the hosts with a superseded member, only the one that ran `fabric restore` votes. If
         // its prepared data is gone, an earlier attempt has installed it, so it must stay.
@@ -257,7 +261,7 @@ impl Controller {
     /// This begins a new epoch of the store, which tells the former voters to stop. This host saves
     /// the epoch locally before writing it to the store, because a host that reads a later epoch
     /// than its own gives up its member.
-    pub(super) fn begin_epoch_if_sole_member(
+    pub(super) fn take_over_store_if_sole_raft_member(
         &mut self,
         membership: &mut FabricMembership,
     ) -> Result<bool> {
@@ -271,7 +275,7 @@ impl Controller {
             return Ok(false);
         }
 
-        let admin = self.open_admin(membership)?;
+        let admin = self.take_or_open_store_admin_client(membership)?;
         let members = admin.list_members()?;
         let is_sole_member = members.len() == 1 && members[0].id == member_id;
         if !is_sole_member {
@@ -292,8 +296,8 @@ impl Controller {
     ) -> Result<()> {
         let in_store = admin.read_fabric_record()?;
         self.update_membership(membership, |local| {
-            local.catch_up_with(&in_store);
-            local.fabric.begin_epoch(local.address, unix_now_secs());
+            local.adopt_newer_generation_and_transport(&in_store);
+            local.fabric.begin_single_voter_store_epoch(local.address, unix_now_secs());
             local.votes = true;
         })
     }
@@ -325,7 +329,7 @@ impl Controller {
 
     /// Starts the newly added store member `id`. A member that already has a name in the cluster
     /// has run before and lost its data, so it is removed instead, and added again later.
-    pub(super) fn join_or_remove_empty_member(
+    pub(super) fn start_new_member_or_remove_if_data_lost(
         &mut self,
         admin: &FabricAdminClient,
         membership: &FabricMembership,
@@ -380,8 +384,8 @@ mod tests {
             (99, Nobody, false),
             (100, OnlyOthers, false),
         ] {
-            health.record_read_probe(responding, start + Duration::from_secs(seconds));
-            assert_eq!(health.needs_replacement(), expected, "after {seconds} s");
+            health.update_lag_timer_from_probe(responding, start + Duration::from_secs(seconds));
+            assert_eq!(health.is_local_member_lagging_or_crashing(), expected, "after {seconds} s");
         }
     }
 }

@@ -114,7 +114,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let settings = options.load_settings()?;
     let state_dir = settings.state_dir;
     let membership = FabricMembership::read(&state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-    let Some(_instance_lock) = controller_process::try_lock_instance(&state_dir)? else {
+    let Some(_instance_lock) = controller_process::try_take_controller_pid_lock(&state_dir)? else {
         return Ok(());
     };
 
@@ -187,11 +187,11 @@ impl Controller {
     /// Runs one reconcile round. A failure in one part does not stop the others.
     fn reconcile_once(&mut self, mut membership: FabricMembership) -> RoundOutcome {
         if removed_hosts::is_this_host_removed(&self.state_dir) {
-            return self.reconcile_removed_host(&mut membership);
+            return self.run_round_after_own_removal(&mut membership);
         }
 
         let results = [
-            self.refresh_etcd_login(&membership),
+            self.reload_etcd_settings_and_request_login(&membership),
             self.update_address_and_mtu(&mut membership),
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
                 &self.state_dir,
@@ -223,7 +223,10 @@ impl Controller {
     }
 
     /// Rereads the settings for an external etcd, and has the login tested if it may fail.
-    fn refresh_etcd_login(&mut self, membership: &FabricMembership) -> Result<()> {
+    fn reload_etcd_settings_and_request_login(
+        &mut self,
+        membership: &FabricMembership,
+    ) -> Result<()> {
         if membership.etcd.is_none() {
             return Ok(());
         }
@@ -231,14 +234,14 @@ impl Controller {
         let is_watch_current = self.is_watch_current();
         let start_checker = || etcd_login::EtcdLoginChecker::start(self.options.clone());
         let checker = self.etcd_login.get_or_insert_with(start_checker);
-        checker.request_check_if_due(membership.fabric.epoch(), is_watch_current);
+        checker.request_etcd_login_test_if_due(membership.fabric.epoch(), is_watch_current);
 
         self.etcd = self.options.load_settings()?.remote;
         Ok(())
     }
 
     /// Runs the round of a host that was removed from the fabric. It always reports an error.
-    fn reconcile_removed_host(&mut self, membership: &mut FabricMembership) -> RoundOutcome {
+    fn run_round_after_own_removal(&mut self, membership: &mut FabricMembership) -> RoundOutcome {
         self.removal_poller.pause_polling();
         self.caches = None;
         self.admin = None;
@@ -259,17 +262,18 @@ impl Controller {
 
         // Learn of removals and of a new CA first, because either may be the reason why the store
         // cannot be read.
-        self.sync_removals_and_ca(membership, &cache)?;
+        self.save_removed_hosts_and_report_own_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             // The next round handles the removal.
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if !cache.is_current() {
-            self.handle_unreachable_store(membership)?;
+            self.seek_newer_store_and_resign_if_removed(membership)?;
             return Ok(MANAGER_ROUND_INTERVAL);
         }
 
-        let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
+        let OwnRecords { fabric, node, vtep } =
+            self.refresh_hosts_and_get_own_records(membership, &cache)?;
         self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
         // The store member belongs to a replaced store. Take on no role yet, and let the next round
         // deal with that member soon.
@@ -277,7 +281,7 @@ impl Controller {
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
-        let member_fails = self.health.needs_replacement();
+        let member_fails = self.health.is_local_member_lagging_or_crashing();
         let reachable_peers = self.nat_prober.refresh_reachable_hosts(
             &self.state_dir,
             membership,
@@ -295,8 +299,11 @@ impl Controller {
     }
 
     /// Looks for the reason why the store cannot be reached: a newer store, or this host's removal.
-    fn handle_unreachable_store(&mut self, membership: &mut FabricMembership) -> Result<()> {
-        if self.has_watched_for(WAIT_BEFORE_DISCOVERY) {
+    fn seek_newer_store_and_resign_if_removed(
+        &mut self,
+        membership: &mut FabricMembership,
+    ) -> Result<()> {
+        if self.has_store_watch_run_at_least(WAIT_BEFORE_DISCOVERY) {
             self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
         }
         self.resign_if_removed(membership)
@@ -304,15 +311,16 @@ impl Controller {
 
     /// Refreshes `self.hosts` from `cache`, and returns this host's records. If the store lacks
     /// them, looks for a newer store and fails.
-    fn load_records(
+    fn refresh_hosts_and_get_own_records(
         &mut self,
         membership: &FabricMembership,
         cache: &KvCache,
     ) -> Result<OwnRecords> {
         let key = keys::fabric_settings_key();
-        let fabric =
-            cache.read_contents(|contents| decode::<FabricRecord>(&key, &contents.get(&key)?).ok());
-        self.hosts = cache.read_contents(|contents| {
+        let fabric = cache.with_read_locked_contents(|contents| {
+            decode::<FabricRecord>(&key, &contents.get(&key)?).ok()
+        });
+        self.hosts = cache.with_read_locked_contents(|contents| {
             FabricHosts::from_key_values(contents.iter_prefix(&keys::fabric_prefix()))
         });
 
@@ -332,7 +340,7 @@ impl Controller {
         membership: &mut FabricMembership,
         change: impl FnOnce(&mut FabricMembership),
     ) -> Result<()> {
-        *membership = FabricMembership::update_file(&self.state_dir, change)?
+        *membership = FabricMembership::update_membership_file(&self.state_dir, change)?
             .ok_or_else(crate::not_in_fabric_error)?;
         Ok(())
     }
@@ -386,7 +394,10 @@ impl Controller {
 
     /// Takes the cached connection to the store, or opens a new one as a manager. To keep it for
     /// the next round, the caller puts it back into `self.admin`.
-    fn open_admin(&mut self, membership: &FabricMembership) -> Result<FabricAdminClient> {
+    fn take_or_open_store_admin_client(
+        &mut self,
+        membership: &FabricMembership,
+    ) -> Result<FabricAdminClient> {
         if let Some(cached) = self.admin.take() {
             return Ok(cached);
         }
@@ -404,23 +415,23 @@ impl Controller {
         membership: &FabricMembership,
         node: &NodeRecord,
     ) -> Result<Duration> {
-        let mut admin = self.open_admin(membership)?;
+        let mut admin = self.take_or_open_store_admin_client(membership)?;
         // The node record assigns this host a store member, but the host neither runs one nor has
         // its data.
         if let Some(id) = node.member
             && self.member.is_none()
             && !member_process::has_raft_member_data(&self.state_dir)
         {
-            self.join_or_remove_empty_member(&admin, membership, id)?;
+            self.start_new_member_or_remove_if_data_lost(&admin, membership, id)?;
         }
 
-        let is_busy = self.change_roles_if_acting(&admin, membership)?;
+        let is_busy = self.change_roles_if_acting_manager(&admin, membership)?;
 
         // Postpone the permissions and the daily backup until the voters have settled.
         let remote =
             admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
         if !is_busy {
-            if let Err(error) = admin.renew_permissions(&self.hosts) {
+            if let Err(error) = admin.grant_missing_permissions_to_host_roles(&self.hosts) {
                 tracing::warn!("cannot renew the hosts' permissions in the store: {error}");
             }
             let backup = self.daily_backups.back_up_and_prune(
@@ -443,7 +454,7 @@ impl Controller {
     /// Asks the hosts without a running agent for a newer store. Then, on the acting manager only,
     /// makes at most one change of the managers, the voters or the CA. Returns whether more changes
     /// may follow soon.
-    fn change_roles_if_acting(
+    fn change_roles_if_acting_manager(
         &mut self,
         admin: &FabricAdminClient,
         membership: &FabricMembership,
@@ -452,7 +463,7 @@ impl Controller {
         if let Some(live_hosts) = self.hosts_with_live_agents(local_host)? {
             self.ask_absent_hosts_for_newer_store(membership, &live_hosts);
             if acting_manager::is_acting_manager(local_host, &self.hosts, &live_hosts) {
-                return self.acting_manager.run_next_step(
+                return self.acting_manager.apply_next_manager_voter_or_ca_change(
                     admin,
                     &self.state_dir,
                     local_host,

@@ -30,9 +30,11 @@ impl Controller {
         cache: &KvCache,
     ) -> Result<Duration> {
         let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
-        let is_obsolete = self.has_obsolete_member_or_key(node, has_ca_key);
+        let is_obsolete = self.has_unassigned_raft_member_or_ca_key(node, has_ca_key);
 
-        if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
+        if (is_obsolete || self.is_recovering())
+            && self.take_over_store_if_sole_raft_member(membership)?
+        {
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
@@ -41,9 +43,9 @@ impl Controller {
             if !is_node_record_current(cache, &membership.name, node)? {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
-            self.give_up_obsolete_member(membership, node)?;
+            self.stop_and_archive_obsolete_raft_member(membership, node)?;
         } else if has_ca_key && self.hosts.managers().next().is_none() {
-            self.appoint_this_host(membership)?;
+            self.appoint_this_host_as_manager(membership)?;
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
@@ -59,7 +61,7 @@ impl Controller {
 
     /// Returns whether this host has a store member or the CA's key that its `node` record no
     /// longer assigns to it.
-    fn has_obsolete_member_or_key(&self, node: &NodeRecord, has_ca_key: bool) -> bool {
+    fn has_unassigned_raft_member_or_ca_key(&self, node: &NodeRecord, has_ca_key: bool) -> bool {
         // If a member is assigned, the local one is obsolete when it has another ID, because it has
         // then been replaced.
         if let Some(assigned_id) = node.member {
@@ -75,8 +77,8 @@ impl Controller {
 
     /// Makes this host a manager of a fabric that has none left, because nobody else could
     /// appoint one.
-    fn appoint_this_host(&mut self, membership: &FabricMembership) -> Result<()> {
-        let admin = self.open_admin(membership)?;
+    fn appoint_this_host_as_manager(&mut self, membership: &FabricMembership) -> Result<()> {
+        let admin = self.take_or_open_store_admin_client(membership)?;
         let appoint = |node: &mut NodeRecord| node.manager = true;
         admin.update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
         Ok(())
@@ -85,7 +87,7 @@ impl Controller {
     /// Stops this host's store member and archives its data, because the member is no longer part
     /// of the store's cluster. Unless this host is still a manager, also deletes its manager
     /// credentials.
-    fn give_up_obsolete_member(
+    fn stop_and_archive_obsolete_raft_member(
         &mut self,
         membership: &mut FabricMembership,
         node: &NodeRecord,
@@ -116,7 +118,10 @@ impl Controller {
         // be waiting for its own store member.
         let has_other_managers =
             membership.fabric.managers.iter().any(|ip| *ip != membership.address);
-        if !is_manager || !has_other_managers || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
+        if !is_manager
+            || !has_other_managers
+            || !self.has_store_watch_run_at_least(WAIT_BEFORE_REMOVAL_QUERY)
+        {
             return Ok(());
         }
 
@@ -149,7 +154,7 @@ fn is_node_record_current(cache: &KvCache, host: &str, node: &NodeRecord) -> Res
     cache.wait_until_current()?;
     let key = keys::node_enrolment_key(host);
     let stored: Option<NodeRecord> =
-        cache.read_contents(|contents| decode(&key, &contents.get(&key)?).ok());
+        cache.with_read_locked_contents(|contents| decode(&key, &contents.get(&key)?).ok());
     Ok(stored.as_ref() == Some(node))
 }
 

@@ -89,7 +89,7 @@ impl ControlRequestHandler {
             // Only a manager may send the next three requests.
             ControlRequest::Managers(fabric) => {
                 self.require_caller_is_manager(channel)?;
-                respond(channel, self.save_manager_list(fabric))
+                respond(channel, self.save_fabric_record_if_newer(fabric))
             }
             ControlRequest::Knowledge => {
                 self.require_caller_is_manager(channel)?;
@@ -103,30 +103,30 @@ impl ControlRequestHandler {
 
             // Only a manager can answer the remaining requests.
             ControlRequest::Join(hello) => {
-                let manager = self.serve_as_manager(channel, membership)?;
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
                 manager.handle_join(channel, &hello)
             }
             ControlRequest::Renew => {
-                let manager = self.serve_as_manager(channel, membership)?;
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
                 respond(channel, manager.renew_caller_certificate())
             }
             ControlRequest::AuthorityKey => {
-                let manager = self.serve_as_manager(channel, membership)?;
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
                 respond(channel, manager.ca_key_for_manager())
             }
             ControlRequest::EtcdCredentials => {
-                let manager = self.serve_as_manager(channel, membership)?;
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
                 let credentials = manager.read_etcd_credentials(&self.state_dir, membership);
                 respond(channel, credentials)
             }
             ControlRequest::Leave { keeps_records } => {
-                let manager = self.serve_as_manager(channel, membership)?;
-                respond(channel, manager.handle_leave(keeps_records))
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
+                respond(channel, manager.remove_calling_host_from_fabric(keeps_records))
             }
             // The store was restored from a backup, and a host asks to be entered in it again, with
             // its records.
             ControlRequest::Readmit(name, records) => {
-                let manager = self.serve_as_manager(channel, membership)?;
+                let manager = self.open_manager_session_for_caller(channel, membership)?;
                 let chain = channel.peer_certificate_chain();
                 let ca_certificate = &manager.authority.certificate;
                 let outcome = manager.admin.readmit_host_after_restore(
@@ -143,7 +143,7 @@ impl ControlRequestHandler {
     /// Returns the caller's public key. Refuses a caller that was removed from the fabric.
     fn require_caller_not_removed(&self, channel: &mut ControlChannel) -> Result<PublicKey> {
         let caller = require_caller_key(channel)?;
-        if self.find_removal(&caller).is_some() {
+        if self.find_caller_removal_record(&caller).is_some() {
             return channel.refuse(removed_hosts::host_removed_error());
         }
         Ok(caller)
@@ -156,14 +156,14 @@ impl ControlRequestHandler {
         // Being a manager is proved by the certificate chain, checked against the CA that this host
         // trusts.
         let chain = channel.peer_certificate_chain();
-        let trusted_ca_digest = ca::read_trusted_digest(&self.state_dir)?;
+        let trusted_ca_digest = ca::read_trusted_ca_digest(&self.state_dir)?;
         tls::verify_manager_chain(&chain, trusted_ca_digest, unix_now_secs())
             .or_else(|error| channel.refuse(error))
     }
 
     /// Opens a manager's session for the caller. Refuses the caller if it was removed, or if this
     /// host cannot work as a manager.
-    fn serve_as_manager(
+    fn open_manager_session_for_caller(
         &self,
         channel: &mut ControlChannel,
         membership: &FabricMembership,
@@ -176,7 +176,7 @@ impl ControlRequestHandler {
     }
 
     /// Returns the record of the caller's removal from the fabric, if this host has learned of it.
-    fn find_removal(&self, caller: &PublicKey) -> Option<HostRemovalRecord> {
+    fn find_caller_removal_record(&self, caller: &PublicKey) -> Option<HostRemovalRecord> {
         // Treat a damaged file of removed hosts as empty: the controller rewrites it in its next
         // round, and the store has the removals too.
         let RemovedHosts(removals) =
@@ -192,7 +192,7 @@ impl ControlRequestHandler {
         caller_ca: HexBytes32,
     ) -> Result<()> {
         let caller = require_caller_key(channel)?;
-        if let Some(removal) = self.find_removal(&caller) {
+        if let Some(removal) = self.find_caller_removal_record(&caller) {
             return respond(channel, Ok(MembershipCheckReply::Removed(removal)));
         }
 
@@ -203,8 +203,8 @@ impl ControlRequestHandler {
     }
 
     /// Saves `fabric` in the membership if it is newer than the saved one.
-    fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
-        FabricMembership::update_file(&self.state_dir, |stored| {
+    fn save_fabric_record_if_newer(&self, fabric: FabricRecord) -> Result<()> {
+        FabricMembership::update_membership_file(&self.state_dir, |stored| {
             stored.adopt_newer_fabric_record(fabric);
         })?;
         (self.wake)();
@@ -219,7 +219,7 @@ impl ControlRequestHandler {
         caller: PublicKey,
         caller_ca: HexBytes32,
     ) -> Result<MembershipCheckReply> {
-        let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let mut ca = FabricCa::finish_pending_install_and_read_ca(&self.state_dir)?;
         // A host without the CA's key cannot issue a certificate, so it has nothing to offer.
         let Some(authority) = ca.signer()? else {
             return Ok(MembershipCheckReply::Unchanged);
@@ -233,14 +233,14 @@ impl ControlRequestHandler {
         // `ca` was read with its private key, which the caller may receive only if it is a manager,
         // or was one at the rotation.
         let may_receive_key = ca.was_manager_at_rotation(caller.digest())
-            || self.is_manager_in_store(membership, caller)?;
+            || self.is_caller_listed_as_manager(membership, caller)?;
         if !may_receive_key {
             ca.key = None;
         }
         Ok(MembershipCheckReply::CaRotated { ca, certificate })
     }
 
-    fn is_manager_in_store(
+    fn is_caller_listed_as_manager(
         &self,
         membership: &FabricMembership,
         caller: PublicKey,
@@ -257,7 +257,7 @@ impl ControlRequestHandler {
         membership: &FabricMembership,
         caller: PublicKey,
     ) -> Result<ManagerSession> {
-        let ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let ca = FabricCa::finish_pending_install_and_read_ca(&self.state_dir)?;
         let authority = match ca.signer()? {
             Some(signer) if !removed_hosts::is_this_host_removed(&self.state_dir) => signer,
             _ => return Err(Error::unreachable("it is not a manager of the fabric")),
@@ -295,7 +295,7 @@ impl ManagerSession {
     /// certificate may have expired.
     fn find_calling_host(&self) -> Result<(String, NodeRecord)> {
         let hosts = self.admin.read_hosts()?;
-        let host = hosts.find_by_key_digest(self.caller.digest());
+        let host = hosts.find_host_by_public_key_digest(self.caller.digest());
         let (name, node) = host.ok_or_else(removed_hosts::host_removed_error)?;
         Ok((name.into(), node.clone()))
     }
@@ -340,13 +340,13 @@ impl ManagerSession {
 
     /// Removes the calling host from the fabric, with its records. `keeps_records` keeps them, but
     /// only in an external etcd.
-    fn handle_leave(&self, keeps_records: bool) -> Result<()> {
+    fn remove_calling_host_from_fabric(&self, keeps_records: bool) -> Result<()> {
         let (name, _) = self.find_calling_host()?;
         let delete_records = |registry: &Registry<'_>| {
             if keeps_records && !self.admin.runs_own_store {
                 Ok(())
             } else {
-                registry.announce_departure(&name)?;
+                registry.record_addresses_of_departing_host(&name)?;
                 self.admin.delete_host_records(registry, &name)
             }
         };

@@ -90,20 +90,20 @@ pub fn plan_next_manager_or_voter_change(
     let store = members.map_or(Store::ExternalEtcd, Store::Raft);
     let selection = ManagerSelection::new(hosts, store);
 
-    let step = plan_member_correction(hosts, store.members())
-        .or_else(|| plan_forgetting_missing_member(hosts, store.members()))
-        .or_else(|| selection.plan_appointment())
-        .or_else(|| selection.plan_dismissal());
+    let step = plan_orphan_removal_or_member_url_fix(hosts, store.members())
+        .or_else(|| plan_clearing_stale_raft_member_id(hosts, store.members()))
+        .or_else(|| selection.plan_appointing_managers())
+        .or_else(|| selection.plan_dismissing_surplus_manager());
     match store {
         Store::ExternalEtcd => step,
         Store::Raft(_) => step
             .or_else(|| selection.plan_failing_member_removal())
-            .or_else(|| selection.plan_new_member())
-            .or_else(|| selection.plan_promotion()),
+            .or_else(|| selection.plan_adding_raft_member())
+            .or_else(|| selection.plan_promoting_learner_to_voter()),
     }
 }
 
-fn plan_member_correction(
+fn plan_orphan_removal_or_member_url_fix(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
 ) -> Option<RoleStep> {
@@ -126,7 +126,7 @@ fn plan_member_correction(
     None
 }
 
-fn plan_forgetting_missing_member(
+fn plan_clearing_stale_raft_member_id(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
 ) -> Option<RoleStep> {
@@ -151,7 +151,7 @@ impl<'a> ManagerSelection<'a> {
     }
 
     /// Appoints managers if that reaches the desired count, or if no manager would be left.
-    fn plan_appointment(&self) -> Option<RoleStep> {
+    fn plan_appointing_managers(&self) -> Option<RoleStep> {
         // `kept` has at most `desired_count` managers.
         let vacancies = self.desired_count - self.kept.len();
         // A fabric with one manager does not go to two, because both would be needed for every
@@ -168,31 +168,31 @@ impl<'a> ManagerSelection<'a> {
     }
 
     /// Dismisses a manager that is not kept, if the store can do without it.
-    fn plan_dismissal(&self) -> Option<RoleStep> {
+    fn plan_dismissing_surplus_manager(&self) -> Option<RoleStep> {
         let mut surplus_managers = self.managers.clone();
         surplus_managers.retain(|host| !self.kept.contains(host));
         // `false` sorts first, so a dead manager goes first, and then an ineligible one.
         surplus_managers.sort_by_key(|host| (host.is_live, host.is_eligible));
 
-        let host = surplus_managers.iter().find(|host| self.can_do_without(host))?;
+        let host = surplus_managers.iter().find(|host| self.keeps_quorum_without_manager(host))?;
         Some(RoleStep::Dismiss(host.name.clone()))
     }
 
     /// Removes the store member of a failing manager that no other host can replace. A later step
     /// adds a new member on the same host.
     fn plan_failing_member_removal(&self) -> Option<RoleStep> {
-        let host = self.kept.iter().find(|host| self.needs_new_member(host))?;
+        let host = self.kept.iter().find(|host| self.needs_raft_member_replaced(host))?;
         host.member.map(RoleStep::RemoveMember)
     }
 
-    fn plan_new_member(&self) -> Option<RoleStep> {
+    fn plan_adding_raft_member(&self) -> Option<RoleStep> {
         let host = self.kept.iter().find(|host| host.member.is_none() && host.is_live)?;
         Some(RoleStep::AddMember(host.name.clone(), host.url.clone()))
     }
 
     /// Promotes a learner. Both learners must have started before either is promoted, so that there
     /// are two voters only briefly.
-    fn plan_promotion(&self) -> Option<RoleStep> {
+    fn plan_promoting_learner_to_voter(&self) -> Option<RoleStep> {
         let are_all_ready = self.kept.iter().all(|host| self.is_ready_to_vote(host));
         if self.kept.len() != self.desired_count || !are_all_ready {
             return None;
@@ -203,11 +203,11 @@ impl<'a> ManagerSelection<'a> {
     }
 
     /// Returns whether `host` has an overdue learner, or a failing voter that can be removed.
-    fn needs_new_member(&self, host: &HostRoleState) -> bool {
+    fn needs_raft_member_replaced(&self, host: &HostRoleState) -> bool {
         // A voter's member may be removed only if the others still have a majority. A learner has
         // no vote to lose.
         if self.store.is_voter(host) {
-            host.member_fails && self.can_do_without(host)
+            host.member_fails && self.keeps_quorum_without_manager(host)
         } else {
             host.is_overdue
         }
@@ -222,7 +222,7 @@ impl<'a> ManagerSelection<'a> {
     /// Returns whether the fabric can do without the manager `host`: either it does not vote, or a
     /// majority of the other voters are live. With an external etcd, one other live manager is
     /// enough.
-    fn can_do_without(&self, host: &HostRoleState) -> bool {
+    fn keeps_quorum_without_manager(&self, host: &HostRoleState) -> bool {
         if !self.store.is_voter(host) {
             return true;
         }

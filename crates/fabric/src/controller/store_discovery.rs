@@ -19,7 +19,7 @@ impl Controller {
     ) {
         let mut addresses: Vec<_> = membership.other_manager_addresses().collect();
         let skipped_hosts = BTreeSet::new();
-        self.append_peer_addresses(&mut addresses, &membership.name, &skipped_hosts);
+        self.append_other_non_nat_host_ips(&mut addresses, &membership.name, &skipped_hosts);
 
         let is_refused = true;
         self.store_locator.poll_hosts_and_update_managers(
@@ -45,7 +45,7 @@ impl Controller {
         }
 
         let mut addresses = Vec::new();
-        self.append_peer_addresses(&mut addresses, &membership.name, live_hosts);
+        self.append_other_non_nat_host_ips(&mut addresses, &membership.name, live_hosts);
 
         let is_refused = false;
         self.store_locator.poll_hosts_and_update_managers(
@@ -59,7 +59,7 @@ impl Controller {
 
     /// Adds the other hosts' addresses to `addresses`, without duplicates. Leaves out
     /// `skipped_hosts` and hosts behind NAT.
-    fn append_peer_addresses(
+    fn append_other_non_nat_host_ips(
         &self,
         addresses: &mut Vec<IpAddr>,
         local_host: &str,

@@ -33,14 +33,14 @@ impl Controller {
         local_host: &str,
         prefix: Vec<u8>,
     ) -> Result<KvCache> {
-        let location = remote.to_store_location(keys::agent_last_write_key(local_host));
+        let location = remote.to_store_location(keys::host_last_non_record_write_key(local_host));
         let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
         let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
         Ok(cache)
     }
 
-    pub(super) fn has_watched_for(&self, time: Duration) -> bool {
+    pub(super) fn has_store_watch_run_at_least(&self, time: Duration) -> bool {
         let caches = self.caches.as_ref();
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
     }
@@ -112,7 +112,7 @@ fn read_live_hosts(agents: &KvCache) -> Option<BTreeSet<String>> {
     }
 
     let prefix = keys::running_agents_prefix();
-    let hosts: BTreeSet<String> = agents.read_contents(|contents| {
+    let hosts: BTreeSet<String> = agents.with_read_locked_contents(|contents| {
         contents
             .iter_prefix(&prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key))

@@ -55,7 +55,8 @@ pub(super) fn spawn_watchers(
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
-            let has_file_change = names.any(|name| !is_ignored_file(name.as_encoded_bytes()));
+            let has_file_change =
+                names.any(|name| !is_mesh_cache_or_hidden_file(name.as_encoded_bytes()));
             let has_route_change =
                 routes.read_pending_events().is_ok_and(|route_events| !route_events.is_empty());
             if has_route_change || has_file_change {
@@ -69,6 +70,6 @@ pub(super) fn spawn_watchers(
 
 /// Returns whether a change of the file `name` needs no round. That holds for the `mesh` files,
 /// which are the saved copy of the other hosts' records, and for hidden temporary files.
-fn is_ignored_file(name: &[u8]) -> bool {
+fn is_mesh_cache_or_hidden_file(name: &[u8]) -> bool {
     name.starts_with(b"mesh") || name.starts_with(b".")
 }

@@ -44,7 +44,7 @@ pub(crate) struct RecordedSwitch {
 
 /// Makes `transport` the fabric's, in the store and in this host's membership. If the fabric has it
 /// already, only records that a command has named it. Returns `None` if there is nothing to do.
-pub(crate) fn record_transport(
+pub(crate) fn probe_and_save_new_fabric_transport(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     transport: FabricTransport,
@@ -55,10 +55,10 @@ pub(crate) fn record_transport(
     let stored = ctx.records.kv().and_then(netpipe_registry::fabric::read_fabric_record);
     let current = stored.ok().flatten().unwrap_or(membership.fabric.clone());
     if current.transport == transport && port.is_some_and(|port| Some(port) != current.port) {
-        return Err(crate::init::other_ports_error());
+        return Err(crate::init::fabric_port_mismatch_error());
     }
     if current.transport == transport && current.is_transport_confirmed() {
-        adopt_record(host, current)?;
+        adopt_fabric_record_into_membership(host, current)?;
         return Ok(None);
     }
 
@@ -71,7 +71,8 @@ pub(crate) fn record_transport(
     if before.transport != transport {
         target.transport = transport;
         target.port = port.or(transport.default_udp_port());
-        switch = probe_transport(&ctx, membership, &admin, &hosts, &target).map_err(|error| {
+        switch = require_transport_works_between_hosts(&ctx, membership, &admin, &hosts, &target)
+            .map_err(|error| {
             error
                 .with_prefix(&format!("cannot switch to {transport}"))
                 .with_hint("nothing has changed")
@@ -80,14 +81,17 @@ pub(crate) fn record_transport(
 
     ctx.interrupt.fail_if_interrupted()?;
     fault_injection::inject_if_due("the probe")?;
-    let recorded = admin.write_transport(&before, &target, &hosts)?;
+    let recorded = admin.write_transport_if_fabric_unchanged(&before, &target, &hosts)?;
     fault_injection::inject_if_due("the fabric's record")?;
-    adopt_record(host, recorded)?;
+    adopt_fabric_record_into_membership(host, recorded)?;
     Ok(Some(switch))
 }
 
-fn adopt_record(host: &LockedLocalHost<'_>, fabric: FabricRecord) -> Result<()> {
-    FabricMembership::update_file(host.state_dir(), |stored| {
+fn adopt_fabric_record_into_membership(
+    host: &LockedLocalHost<'_>,
+    fabric: FabricRecord,
+) -> Result<()> {
+    FabricMembership::update_membership_file(host.state_dir(), |stored| {
         stored.adopt_newer_fabric_record(fabric);
     })
     .map(drop)
@@ -96,9 +100,9 @@ fn adopt_record(host: &LockedLocalHost<'_>, fabric: FabricRecord) -> Result<()> 
 impl RecordedSwitch {
     /// Waits until full-sized packets reach each running host. `ctx` has the new membership, and
     /// its hub is converged.
-    pub(crate) fn wait_for_hosts(&self, ctx: &Context) -> Result<()> {
+    pub(crate) fn wait_for_full_size_pings_to_hosts(&self, ctx: &Context) -> Result<()> {
         let (Some(overlay), Some(hub)) =
-            (ctx.fabric_overlay(), lookup::open_fabric_hub_netns(ctx)?)
+            (ctx.local_fabric_overlay_config(), lookup::open_fabric_hub_netns(ctx)?)
         else {
             return Err(crate::not_in_fabric_error());
         };
@@ -131,7 +135,7 @@ fn quote_names(names: &[String]) -> String {
 }
 
 /// Fails unless each pair of running hosts can use the transport of `target`.
-fn probe_transport(
+fn require_transport_works_between_hosts(
     ctx: &Context,
     membership: &FabricMembership,
     admin: &FabricAdminClient,
@@ -159,7 +163,7 @@ fn probe_transport(
         (hosts.0.into_iter()).partition(|(name, _)| controllers.channels.contains_key(name));
     let running_hosts = FabricHosts(running);
     let absent_hosts = FabricHosts(absent);
-    require_hosts_off(ctx, membership, admin, &absent_hosts)?;
+    require_unresponsive_hosts_are_down(ctx, membership, admin, &absent_hosts)?;
 
     // The store may be from a backup that is older than a switch. The hosts then still have the
     // transport, which leaves no room for a trial, so only the others' kernels are checked.
@@ -171,7 +175,7 @@ fn probe_transport(
     unswitched.0.retain(|name, _| !records.get(name).is_some_and(has_switched));
     let mut controllers = Controllers::connect(ctx, membership, &unswitched)?;
     if unswitched == running_hosts {
-        controllers.run_trial(target, unswitched)?;
+        controllers.coordinate_transport_trial_on_hosts(target, unswitched)?;
     } else {
         controllers.ask::<VtepRecord>(&ControlRequest::TryTransport(target.clone()))?;
     }
@@ -180,7 +184,7 @@ fn probe_transport(
 
 /// Fails if one of the hosts whose controller does not answer is running. It could not be probed,
 /// and without an agent it would keep the old transport.
-fn require_hosts_off(
+fn require_unresponsive_hosts_are_down(
     ctx: &Context,
     membership: &FabricMembership,
     admin: &FabricAdminClient,
@@ -196,7 +200,8 @@ fn require_hosts_off(
     };
     running.retain(|name| *name == membership.name || !silent.contains(name));
 
-    let retry_timer = (ctx.interrupt).retry_timer(AGENT_EXPIRY_TIMEOUT, AGENT_POLL_INTERVAL);
+    let retry_timer =
+        (ctx.interrupt).new_interruptible_retry_timer(AGENT_EXPIRY_TIMEOUT, AGENT_POLL_INTERVAL);
     while running.is_empty() {
         let mut agents = host::list_running_agents(&admin.kv)?;
         agents.retain(|name, _| absent.0.contains_key(name));
@@ -272,7 +277,11 @@ impl Controllers {
 
     /// Leads all hosts through the steps of `trial::serve`. No host begins a step before all have
     /// finished the previous one.
-    fn run_trial(&mut self, target: &FabricRecord, mut hosts: FabricHosts) -> Result<()> {
+    fn coordinate_transport_trial_on_hosts(
+        &mut self,
+        target: &FabricRecord,
+        mut hosts: FabricHosts,
+    ) -> Result<()> {
         let mut endpoints: BTreeMap<_, VtepRecord> =
             self.ask(&ControlRequest::TryTransport(target.clone()))?;
         for (name, (_, vtep)) in &mut hosts.0 {
@@ -305,7 +314,7 @@ fn map_in_parallel<I: Send, O: Send>(
 impl FabricAdminClient {
     /// Records the transport of `target`, unless the transport is no longer that of `before`, or a
     /// host has joined since `probed` was read.
-    fn write_transport(
+    fn write_transport_if_fabric_unchanged(
         &self,
         before: &FabricRecord,
         target: &FabricRecord,
@@ -320,14 +329,15 @@ impl FabricAdminClient {
             let pair = pair.ok_or_else(crate::not_in_fabric_error)?;
             let mut fabric: FabricRecord = decode(&key, &pair.value)?;
 
-            let has_new_host =
-                hosts.values().any(|(node, _)| probed.find_by_key_digest(node.key).is_none());
+            let has_new_host = hosts
+                .values()
+                .any(|(node, _)| probed.find_host_by_public_key_digest(node.key).is_none());
             if has_new_host || fabric.transport != before.transport {
                 return Err(Error::conflict("another command has changed the fabric meanwhile")
                     .with_hint("nothing has changed; run the command again"));
             }
 
-            fabric.choose_transport(target.transport, target.port);
+            fabric.set_transport_in_new_generation(target.transport, target.port);
             let if_unchanged = Txn::when([
                 Compare::mod_revision_equals(key.clone(), pair.mod_revision),
                 prefix_unchanged_since_guard(keys::node_enrolments_prefix(), snapshot.revision),

@@ -26,7 +26,7 @@ pub(super) fn find_silent_hosts(
         map_in_parallel(&hosts.0, |(name, (node, vtep))| {
             let address = names::overlay_next_hop_ip_of_host(node.number, IpFamily::V4);
             let mtu = overlay.inner_mtu_to_peer(vtep.mtu);
-            let retry_timer = interrupt.retry_timer(timeout, RETRY_INTERVAL);
+            let retry_timer = interrupt.new_interruptible_retry_timer(timeout, RETRY_INTERVAL);
             while reachability::measure_unfragmented_rtt(address, mtu).is_none() {
                 if !retry_timer.sleep_before_retry()? {
                     return Ok(Some(name.clone()));

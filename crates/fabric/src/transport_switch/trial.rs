@@ -54,11 +54,12 @@ pub(crate) fn serve(
     channel.reply(Ok(&trial.vtep))?;
 
     let hosts: FabricHosts = channel.receive()?;
-    let hub = trial.check_host_and_create_hub(&hosts).or_else(|error| channel.refuse(error))?;
+    let hub =
+        trial.check_host_and_create_trial_netns(&hosts).or_else(|error| channel.refuse(error))?;
     channel.reply(Ok(()))?;
 
     channel.receive::<TrialStep>()?;
-    channel.reply(trial.ping_later_hosts(&hub, &hosts))?;
+    channel.reply(trial.ping_higher_numbered_hosts(&hub, &hosts))?;
 
     channel.receive::<TrialStep>()?;
     drop(hub);
@@ -91,7 +92,7 @@ impl Trial {
     ) -> Result<Self> {
         let _lock = lock_trials()?;
         let mut membership = membership.clone();
-        membership.adopt_transport(target);
+        membership.adopt_fabric_tunnel_transport(target);
         let (vtep, private_key) = enrolment::try_out_tunnels_and_build_vtep(&membership)?;
 
         let mut wireguard = None;
@@ -115,12 +116,14 @@ impl Trial {
         others
     }
 
-    fn check_host_and_create_hub(&mut self, hosts: &FabricHosts) -> Result<TrialHub> {
+    fn check_host_and_create_trial_netns(&mut self, hosts: &FabricHosts) -> Result<TrialHub> {
         let others = self.other_hosts(hosts);
         // Knock before anything can fail, so that the others do not blame their firewalls.
         let wireguard = self.wireguard.take();
         let unheard = match &wireguard {
-            Some(wireguard) => exchange_knocks(&wireguard.socket, &self.membership, &others)?,
+            Some(wireguard) => {
+                exchange_udp_probes_on_wireguard_port(&wireguard.socket, &self.membership, &others)?
+            }
             None => self.find_hosts_that_the_firewall_drops(&others),
         };
         if !unheard.is_empty() {
@@ -183,7 +186,7 @@ impl Trial {
 
     /// A ping and its answer test both directions, so only one host of each pair sends it. That also
     /// keeps two WireGuard handshakes from cancelling each other.
-    fn ping_later_hosts(&self, hub: &TrialHub, hosts: &FabricHosts) -> Result<()> {
+    fn ping_higher_numbered_hosts(&self, hub: &TrialHub, hosts: &FabricHosts) -> Result<()> {
         let overlay = self.membership.overlay_config();
         let mut later = hosts.clone();
         later.0.retain(|_, (node, _)| node.number > overlay.number);
@@ -203,7 +206,8 @@ impl Trial {
 
 fn lock_trials() -> Result<MutexGuard<'static, ()>> {
     static TRIAL_LOCK: Mutex<()> = Mutex::new(());
-    let retry_timer = Interrupt::default().retry_timer(LOCK_TIMEOUT, LOCK_RETRY_INTERVAL);
+    let retry_timer =
+        Interrupt::default().new_interruptible_retry_timer(LOCK_TIMEOUT, LOCK_RETRY_INTERVAL);
     loop {
         if let Ok(guard) = TRIAL_LOCK.try_lock() {
             return Ok(guard);
@@ -227,7 +231,7 @@ fn bind_udp(local: IpAddr, port: u16) -> Result<UdpSocket> {
 ///
 /// WireGuard has the same ports in both directions, so it passes a closed firewall for as long as
 /// the host behind it has sent something recently. These datagrams come from another port.
-fn exchange_knocks(
+fn exchange_udp_probes_on_wireguard_port(
     listener: &UdpSocket,
     membership: &FabricMembership,
     others: &FabricHosts,

@@ -45,7 +45,7 @@ fn reject_or_reclaim_used_ip(
     let is_allowed = match requester {
         AddressRequesterKind::Gateway => return reject_gateway_in_use(ctx, &conflict),
         AddressRequesterKind::Link(link, stage) => {
-            return reject_or_reclaim_for_host_link(ctx, conflict, link, stage);
+            return reject_or_reclaim_ip_for_host_link(ctx, conflict, link, stage);
         }
         // The existing record may be the engine's own reservation for this container.
         AddressRequesterKind::Container(annotation) => {
@@ -110,7 +110,7 @@ fn find_unregistered_ip_users_on_link(
             if query.ips.contains(&ip) {
                 // Such an attachment has no address record, so make one up to describe the
                 // conflict.
-                let address_record = AddressRecord::new_owned_by(&record.owner);
+                let address_record = AddressRecord::new_address_record_for_owner(&record.owner);
                 conflicts.push(registry.build_address_conflict(
                     address_record,
                     &segment.default_address_space(),
@@ -161,8 +161,8 @@ fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Opt
 /// Returns whether the attachment that owns an address is known to no longer exist, so that the
 /// address can be reclaimed. Always false for another host's attachment.
 ///
-/// This is not the opposite of `is_owner_running`: for another host's attachment, both are false.
-pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
+/// This is not the opposite of `is_owning_attachment_running_here`: for another host's attachment, both are false.
+pub fn is_owning_attachment_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     if owner.host != ctx.host {
         return Ok(false);
     }
@@ -180,7 +180,7 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
 
 /// Returns whether `owner` is an attachment of this host and boot whose target is running, or
 /// cannot be queried.
-fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
+fn is_owning_attachment_running_here(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(false);
     };
@@ -208,13 +208,13 @@ enum Verdict<'a> {
 ///
 /// At `Restoring`, a repair gives the link an address that it had before. That fails only if a
 /// container of this host has the address, and is running or cannot be queried.
-fn reject_or_reclaim_for_host_link(
+fn reject_or_reclaim_ip_for_host_link(
     ctx: &Context,
     conflict: AddressConflict,
     link: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
-    match judge_for_host_link(ctx, &conflict.existing, link, stage)? {
+    match decide_if_host_link_may_take_ip(ctx, &conflict.existing, link, stage)? {
         Verdict::InUse => Err(host_link_ip_held_by_other_error(conflict)),
         Verdict::Abandoned(owner) if stage == HostLinkIpAssignmentStage::Recorded => {
             reclaim_abandoned_address(ctx, owner, &conflict)
@@ -224,7 +224,7 @@ fn reject_or_reclaim_for_host_link(
 }
 
 /// Decides whether `link` can have the address of `address_record`. Changes no record.
-fn judge_for_host_link<'a>(
+fn decide_if_host_link_may_take_ip<'a>(
     ctx: &Context,
     address_record: &'a AddressRecord,
     link: &HostLinkId,
@@ -233,7 +233,7 @@ fn judge_for_host_link<'a>(
     // A link being restored keeps its recorded address, unless a running container uses it.
     if stage == HostLinkIpAssignmentStage::Restoring {
         if let Some(owner) = &address_record.owner
-            && is_owner_running(ctx, owner)?
+            && is_owning_attachment_running_here(ctx, owner)?
         {
             return Ok(Verdict::InUse);
         }
@@ -241,7 +241,7 @@ fn judge_for_host_link<'a>(
     }
 
     // The user may have run `netpipe ip reserve` precisely to keep the address for this link.
-    if address_record.is_manual_reservation() {
+    if address_record.is_unused_manual_reservation() {
         return Ok(Verdict::Usable);
     }
 
@@ -263,7 +263,7 @@ fn judge_for_host_link<'a>(
     };
     // If the attachment took a reserved address, freeing it would bring the reservation back. Such
     // an address is therefore in use even if its attachment is gone.
-    if address_record.reserved || !is_owner_gone(ctx, owner)? {
+    if address_record.reserved || !is_owning_attachment_gone(ctx, owner)? {
         return Ok(Verdict::InUse);
     }
     Ok(Verdict::Abandoned(owner))
@@ -307,13 +307,13 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
 
 /// Returns whether the address belongs to an existing attachment that did not take it as the router,
 /// with `--reserved`.
-fn is_held_by_ordinary_attachment(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+fn is_ip_held_by_non_router_attachment(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     let Some(owner) = &conflict.existing.owner else {
         return Ok(false);
     };
     let record = ctx.registry()?.attachment(owner)?;
     let is_router = record.is_some_and(|record| record.reserved.contains(&conflict.ip));
-    Ok(!is_router && !is_owner_gone(ctx, owner)?)
+    Ok(!is_router && !is_owning_attachment_gone(ctx, owner)?)
 }
 
 /// Fails if an existing container or a Compose service has the gateway's address, unless the
@@ -324,7 +324,7 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
     // attachment.
     let is_engine_or_service =
         address_record.is_engine_reservation() || address_record.service_name().is_some();
-    let is_used = is_engine_or_service || is_held_by_ordinary_attachment(ctx, conflict)?;
+    let is_used = is_engine_or_service || is_ip_held_by_non_router_attachment(ctx, conflict)?;
     if !is_used {
         return Ok(());
     }

@@ -34,7 +34,7 @@ type OwnersBySegment = BTreeMap<Segment, BTreeMap<IpAddr, Vec<AddressRecord>>>;
 pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
     let registry = ctx.registry()?;
     let segments = collect_local_ip_owners_by_segment(ctx, attachments)?;
-    let networks = registry.shared_networks()?;
+    let networks = registry.cached_decodable_networks()?;
 
     // A segment's addresses can be filed under several names (*address spaces*), such as those of
     // its networks, so look under each.
@@ -47,7 +47,7 @@ pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<Dupl
         }
     }
     let mut recorded: BTreeMap<_, Vec<AddressRecord>> = BTreeMap::new();
-    for (space, ip, owner) in registry.read_address_owners(lookups.into_iter())? {
+    for (space, ip, owner) in registry.read_ip_owners_with_address_space(lookups.into_iter())? {
         recorded.entry((space, ip)).or_default().push(owner);
     }
 
@@ -100,10 +100,10 @@ fn collect_local_ip_owners_by_segment(
     let mut netlink = ctx.open_host_netlink()?;
     let mut host_addresses = registry.host_addresses()?;
 
-    let host_links = find_mentioned_links(&mut netlink, attachments, &host_addresses)?;
+    let host_links = find_host_links_named_in_records(&mut netlink, attachments, &host_addresses)?;
     // Cache the links' alternative names, which `canonical_segment` resolves.
     for link in &host_links {
-        ctx.records.link_names.insert_link(link);
+        ctx.records.link_names.insert_link_altnames_into_cache(link);
     }
 
     let AttachmentAddresses { mut owners_by_segment, probed } =
@@ -129,7 +129,7 @@ fn collect_local_ip_owners_by_segment(
     Ok(owners_by_segment)
 }
 
-fn find_mentioned_links(
+fn find_host_links_named_in_records(
     netlink: &mut NetlinkSocket,
     attachments: &[&AttachmentRecord],
     host_addresses: &[HostAddress],
@@ -175,7 +175,7 @@ fn collect_attachment_addresses(
         let owners_by_ip = addresses.owners_by_segment.entry(segment.clone()).or_default();
         for address in record.static_and_leased_addresses() {
             let owners = owners_by_ip.entry(address.ip()).or_default();
-            owners.push(AddressRecord::new_owned_by(&record.owner));
+            owners.push(AddressRecord::new_address_record_for_owner(&record.owner));
             if !record.leasing.no_probe {
                 addresses.probed.insert((segment.clone(), address.ip()));
             }
@@ -250,7 +250,7 @@ fn are_conflicting_owners(
     // A container that has been deleted leaves its record behind until it is cleaned up, but no
     // longer uses the address.
     for owner in local.owner.iter().chain(&other.owner) {
-        if conflicts::is_owner_gone(ctx, owner)? {
+        if conflicts::is_owning_attachment_gone(ctx, owner)? {
             return Ok(false);
         }
     }

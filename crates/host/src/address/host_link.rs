@@ -9,7 +9,7 @@ use std::net::IpAddr;
 pub use super::HostLinkIpAssignmentStage;
 use super::{
     AddressConflictQuery, AddressRequesterKind, conflicts, list_segment_address_spaces,
-    probe_segment, reclaim_probe_and_check_free,
+    probe_segment, reclaim_stale_ips_and_probe_now,
 };
 use netpipe_base::Result;
 use netpipe_context::address_probes::ProbeSegment;
@@ -37,10 +37,10 @@ pub fn reclaim_and_check_addresses(
     // Cache the link's alternative names, so that the records of its segment are found under any
     // name.
     if let Some(existing_link) = &existing_link {
-        ctx.records.link_names.insert_link(existing_link);
+        ctx.records.link_names.insert_link_altnames_into_cache(existing_link);
     }
 
-    let networks = ctx.registry()?.shared_networks()?;
+    let networks = ctx.registry()?.cached_decodable_networks()?;
     let extra_network = None;
     let spaces =
         list_segment_address_spaces(ctx, &networks, Some(&link_id.segment()), extra_network)?;
@@ -56,7 +56,7 @@ pub fn reclaim_and_check_addresses(
         _ => find_links_to_probe_for_duplicates(ctx, &mut netlink, &query, existing_link, ports)?,
     };
     let probe_segments = Vec::from_iter(probe_links.into_iter().map(ProbeSegment::of_link));
-    reclaim_probe_and_check_free(
+    reclaim_stale_ips_and_probe_now(
         ctx,
         &mut netlink,
         &AddressConflictQuery { probe_segments: &probe_segments, ..query },

@@ -19,7 +19,7 @@ pub mod probe_segment;
 pub mod shadowing;
 pub mod vlan_probe;
 
-pub use conflicts::is_owner_gone;
+pub use conflicts::is_owning_attachment_gone;
 
 use std::net::IpAddr;
 
@@ -106,7 +106,7 @@ impl<'a> AddressConflictQuery<'a> {
 /// Fails if one of the addresses is in use, after freeing stale claims on them. An attachment's
 /// addresses are not looked up in the registry here. Probes are slow, so they are only queued: the
 /// caller sends them, if possible while it holds no lock, and then calls this function again.
-pub fn reclaim_check_and_queue_probes(
+pub fn reclaim_stale_ips_and_queue_probes(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
@@ -125,17 +125,17 @@ pub fn reclaim_check_and_queue_probes(
     neighbour_probe::reject_used_or_queue_probes(ctx, query)
 }
 
-/// Works like `reclaim_check_and_queue_probes`, but sends the probes immediately.
-pub fn reclaim_probe_and_check_free(
+/// Works like `reclaim_stale_ips_and_queue_probes`, but sends the probes immediately.
+pub fn reclaim_stale_ips_and_probe_now(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     loop {
-        reclaim_check_and_queue_probes(ctx, netlink, query)?;
-        // `fail_and_schedule_if_pending` fails exactly if probes are queued, and marks them as due
+        reclaim_stale_ips_and_queue_probes(ctx, netlink, query)?;
+        // `schedule_requested_probes_and_fail_if_any` fails exactly if probes are queued, and marks them as due
         // for sending. Once they are sent, the next round of the loop looks at the answers.
-        let has_queued_probes = ctx.probes.fail_and_schedule_if_pending().is_err();
+        let has_queued_probes = ctx.probes.schedule_requested_probes_and_fail_if_any().is_err();
         if !has_queued_probes {
             return Ok(());
         }
@@ -191,7 +191,7 @@ pub fn check_attachment_ips_for_dry_run(
 
     for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
         let address_record = &conflict.existing;
-        let is_free = is_free_for_attachment(ctx, record, conflict.ip, address_record)?;
+        let is_free = may_attachment_take_recorded_ip(ctx, record, conflict.ip, address_record)?;
         if !is_free && !may_be_removed(address_record) {
             return Err(conflict.into());
         }
@@ -201,14 +201,14 @@ pub fn check_attachment_ips_for_dry_run(
 
 /// Returns whether an attachment may take `ip` although `address_record` exists for it. It may if the
 /// owner is the attachment itself or no longer exists, or if `--reserved` names a user's reservation.
-fn is_free_for_attachment(
+fn may_attachment_take_recorded_ip(
     ctx: &Context,
     attachment: &AttachmentRecord,
     ip: IpAddr,
     address_record: &AddressRecord,
 ) -> Result<bool> {
     if let Some(owner) = &address_record.owner {
-        return Ok(*owner == attachment.owner || conflicts::is_owner_gone(ctx, owner)?);
+        return Ok(*owner == attachment.owner || conflicts::is_owning_attachment_gone(ctx, owner)?);
     }
 
     let is_held_by_link_engine_or_service = address_record.host_link.is_some()

@@ -6,7 +6,7 @@
 //! therefore passes through three fields of `ctx.probes`:
 //!
 //! 1. Planning adds it to `requested` (`reject_used_or_queue_probes`).
-//! 2. `fail_and_schedule_if_pending` moves it to `scheduled` and fails, which releases the locks.
+//! 2. `schedule_requested_probes_and_fail_if_any` moves it to `scheduled` and fails, which releases the locks.
 //! 3. `send_queued_address_probes` sends it and stores the result in `answers`. netpipe then plans
 //!    again, and this time finds the answer.
 
@@ -119,7 +119,7 @@ pub fn reject_ips_taken_before_restore(
                 )));
         }
     }
-    ctx.probes.fail_and_schedule_if_pending()
+    ctx.probes.schedule_requested_probes_and_fail_if_any()
 }
 
 fn address_in_use_error(ip: IpAddr, owner_mac: Mac, segment: &ProbeSegment) -> Error {
@@ -132,19 +132,23 @@ fn address_in_use_error(ip: IpAddr, owner_mac: Mac, segment: &ProbeSegment) -> E
 }
 
 /// Waits until a host link is running, because frames are lost before that.
-fn wait_for_link(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<()> {
+fn wait_until_host_link_runs(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+) -> Result<()> {
     let target_netns = None;
     Executor::new(netlink, target_netns, &ctx.interrupt)
         .wait_for_link_running(NetnsSide::Host, name)?;
     Ok(())
 }
 
-fn is_probed_from_ports(segment: &ProbeSegment) -> bool {
+fn must_probe_vlan_through_bridge_ports(segment: &ProbeSegment) -> bool {
     segment.vlan.is_some() && segment.link.is_bridge()
 }
 
 fn can_send_probes(segment: &ProbeSegment) -> bool {
-    is_probed_from_ports(segment) || mac_if_running(&segment.link).is_some()
+    must_probe_vlan_through_bridge_ports(segment) || mac_if_running(&segment.link).is_some()
 }
 
 fn mac_if_running(link: &Link) -> Option<Mac> {
@@ -168,7 +172,7 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
         return Ok(false);
     }
 
-    wait_for_link(ctx, &mut netlink, link)?;
+    wait_until_host_link_runs(ctx, &mut netlink, link)?;
     let source = ProbeSourceInterface::new(probe_link.index, mac);
     let replies = arp_probe::probe_addresses_in_use(source, &[ip], &ctx.interrupt)?;
     process::close_sockets_in_background(replies.used_sockets);
@@ -232,7 +236,7 @@ pub fn find_probe_segment(
             None
         }
         AttachPoint::OnNic(nic) => {
-            let link = nic.topmost_existing_link().clone();
+            let link = nic.existing_inner_vlan_link_or_nic().clone();
             let mut missing_vlans = nic.vlans.iter().filter(|vlan| vlan.existing_link.is_none());
             let vlan = missing_vlans.next().map(|vlan| (vlan.id, vlan.protocol));
             // A probe has at most one tag of its own.

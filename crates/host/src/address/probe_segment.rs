@@ -1,12 +1,12 @@
 //! Decides where to probe for the addresses of a segment: on the host's own link there, or with a
 //! VLAN's frames on the ports that lead to machines of which the store has no record.
 
-use crate::loop_detection::LiveBridge;
+use crate::loop_detection::BridgeForwardingSnapshot;
 use crate::ovs_port_owner::{OvsPortOwner, TUNNEL_OWNER_MARK};
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
-use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
 use netpipe_registry::segment::Segment;
 use netpipe_registry::tunnel;
 use netpipe_spec::{NetworkSpec, StoreId, VlanId};
@@ -29,8 +29,8 @@ pub fn find_segment_to_probe(
 
     let needs_probe = if link.is_bridge() {
         has_ports_to_unrecorded_hosts(ctx, netlink, link)?
-            && (vlan.is_none() || !list_vlan_outlets(ctx, &segment)?.is_empty())
-    } else if may_be_internal_port(link) {
+            && (vlan.is_none() || !list_egress_links_for_vlan_probe(ctx, &segment)?.is_empty())
+    } else if is_openvswitch_or_tun_link(link) {
         has_ovs_ports_to_unrecorded_hosts(ctx, link, vlan)?
     } else {
         true
@@ -52,12 +52,16 @@ pub fn has_ports_to_unrecorded_hosts(
 
     let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
     let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
-    note_bridge_ports(ctx, bridge, &ports)
+    cache_whether_ports_reach_unknown_hosts(ctx, bridge, &ports)
 }
 
 /// Answers [`has_ports_to_unrecorded_hosts`] from ports that have been listed anyway, and caches the
 /// answer.
-pub(crate) fn note_bridge_ports(ctx: &Context, bridge: &Link, ports: &[Link]) -> Result<bool> {
+pub(crate) fn cache_whether_ports_reach_unknown_hosts(
+    ctx: &Context,
+    bridge: &Link,
+    ports: &[Link],
+) -> Result<bool> {
     let local_store_id = ctx.store_id()?;
     let has_unrecorded_hosts =
         ports.iter().any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
@@ -80,16 +84,16 @@ fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: Stor
     if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
         return true;
     }
-    tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
+    tunnel::is_tunnel_owner_mark(owner_mark) && !ctx.records.is_store_assumed_to_have_all_hosts()
 }
 
 /// A link that carries a VLAN's frames, and the tag that they have there.
-pub(super) struct VlanOutlet {
+pub(super) struct VlanEgressLink {
     link: Link,
     tag: Option<VlanId>,
 }
 
-impl VlanOutlet {
+impl VlanEgressLink {
     pub(super) fn as_probe_egress(&self, segment: &ProbeSegment) -> ProbeEgress<'_> {
         ProbeEgress {
             link: &self.link,
@@ -101,11 +105,14 @@ impl VlanOutlet {
 
 /// Lists the links on which to probe in the segment's VLAN. A Linux bridge passes only the VLANs that
 /// the host is in, so its ports are used instead. Open vSwitch floods what its own interface sends.
-pub(super) fn list_vlan_outlets(ctx: &Context, segment: &ProbeSegment) -> Result<Vec<VlanOutlet>> {
+pub(super) fn list_egress_links_for_vlan_probe(
+    ctx: &Context,
+    segment: &ProbeSegment,
+) -> Result<Vec<VlanEgressLink>> {
     let vlan = segment.vlan.map(|(id, _)| id);
     if !segment.link.is_bridge() {
         let link = segment.link.clone();
-        return Ok(vec![VlanOutlet { link, tag: vlan }]);
+        return Ok(vec![VlanEgressLink { link, tag: vlan }]);
     }
     // The first VLAN turns filtering on, and then no other port carries that VLAN.
     if !segment.link.vlan_filtering {
@@ -113,16 +120,16 @@ pub(super) fn list_vlan_outlets(ctx: &Context, segment: &ProbeSegment) -> Result
     }
 
     let store = ctx.store_id()?;
-    let bridge = LiveBridge::read(ctx, &segment.link.name).unwrap_or_default();
+    let bridge = BridgeForwardingSnapshot::read(ctx, &segment.link.name).unwrap_or_default();
     let mut outlets = Vec::new();
     for port in &bridge.ports {
-        let ProbeEgress { link, tag, .. } = bridge.probe_egress(port, vlan);
+        let ProbeEgress { link, tag, .. } = bridge.choose_link_and_tag_for_probe(port, vlan);
         if port.may_forward()
             && port.carries_vlan(vlan)
             && may_lead_to_unrecorded_hosts(ctx, link, store)
         {
             let link = link.clone();
-            outlets.push(VlanOutlet { link, tag });
+            outlets.push(VlanEgressLink { link, tag });
         }
     }
     Ok(outlets)
@@ -161,7 +168,9 @@ fn has_ovs_ports_to_unrecorded_hosts(
     let store = ctx.store_id()?;
     Ok(ports.iter().any(|port| match OvsPortOwner::from_port(port) {
         OvsPortOwner::Attachment(port_store, _) => port_store.is_some_and(|id| id != store),
-        _ if port.owner_mark() == Some(TUNNEL_OWNER_MARK) => !ctx.records.has_other_hosts_records(),
+        _ if port.owner_mark() == Some(TUNNEL_OWNER_MARK) => {
+            !ctx.records.is_store_assumed_to_have_all_hosts()
+        }
         _ => true,
     }))
 }
@@ -179,7 +188,7 @@ pub fn require_probe_for_auto_address(
         return Ok(());
     }
     let bridge = links::find(netlink, &segment.link)?;
-    let Some(bridge) = bridge.filter(|link| may_be_internal_port(link) && !link.up) else {
+    let Some(bridge) = bridge.filter(|link| is_openvswitch_or_tun_link(link) && !link.up) else {
         return Ok(());
     };
 

@@ -74,8 +74,8 @@ pub fn check_new_addresses(
             // A host may have thousands of links, so they are listed only now.
             let host_links = links::list(netlink)?;
             let has_nic = !new_ports.is_empty() || has_lan_port(&host_links, routing.link);
-            let is_harmless = is_only_for_own_guests(route, address, &host_links)
-                || (has_nic && keeps_precedence_on_shared_lan(route, address));
+            let is_harmless = is_route_on_own_link_without_lan(route, address, &host_links)
+                || (has_nic && existing_subnet_route_keeps_precedence(route, address));
             if route_of_gateway.is_some() || !is_harmless {
                 let gateway = route_of_gateway.and_then(|route| route.gateway);
                 return Err(shadowing_error(address, route, gateway, &host_links));
@@ -167,7 +167,11 @@ fn has_lan_port(host_links: &[Link], bridge: Option<u32>) -> bool {
 
 /// A subnet may move between netpipe's links, as when `apply` replaces a bridge. A tunnel's route may
 /// sum up all sites, including this one.
-fn is_only_for_own_guests(route: &Route, address: IpNetwork, host_links: &[Link]) -> bool {
+fn is_route_on_own_link_without_lan(
+    route: &Route,
+    address: IpNetwork,
+    host_links: &[Link],
+) -> bool {
     let is_own_link = |link: &Link| link.index == route.link && !may_lead_to_lan(link);
     route.gateway.is_none()
         && (route.is_proto_kernel() || address.prefix() > route.destination.prefix())
@@ -176,7 +180,7 @@ fn is_only_for_own_guests(route: &Route, address: IpNetwork, host_links: &[Link]
 }
 
 /// A second NIC may be on the same LAN. Of two equal routes, the kernel uses the older.
-fn keeps_precedence_on_shared_lan(route: &Route, address: IpNetwork) -> bool {
+fn existing_subnet_route_keeps_precedence(route: &Route, address: IpNetwork) -> bool {
     let new_metric = match address {
         IpNetwork::V4(_) => 0,
         IpNetwork::V6(_) => IPV6_PREFIX_ROUTE_METRIC,

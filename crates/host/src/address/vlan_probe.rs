@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::probe_segment::list_ovs_ports_in_vlan;
-use crate::loop_detection::LiveBridge;
+use crate::loop_detection::BridgeForwardingSnapshot;
 use crate::ovs_port_owner::OvsPortOwner;
 use netpipe_base::Result;
 use netpipe_context::address_probes::ProbeSegment;
@@ -44,9 +44,9 @@ pub fn find_machine_with_address(
             .iter()
             .filter_map(|record| Some(record.host_ifname.as_ref()?.as_str()))
             .collect();
-        live_bridge = LiveBridge::read(ctx, &link.name).unwrap_or_default();
+        live_bridge = BridgeForwardingSnapshot::read(ctx, &link.name).unwrap_or_default();
         for port in &live_bridge.ports {
-            let egress = live_bridge.probe_egress(port, vlan);
+            let egress = live_bridge.choose_link_and_tag_for_probe(port, vlan);
             let is_container = container_ports.contains(egress.link.name.as_str());
             if port.may_forward() && port.carries_vlan(vlan) && !is_container {
                 egresses.push(egress);

@@ -23,7 +23,7 @@ pub(super) fn plan_linux_bridge_add(
     desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
+    let mut steps = plan_bridge_creation_and_settings(ctx, existing, desired)?;
     let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
     let is_up = existing.is_some_and(|bridge| bridge.link.up);
     steps.extend(plan_addresses_and_link_up(desired, current_addresses, is_up));
@@ -54,7 +54,7 @@ pub(super) fn plan_linux_bridge_add(
     Ok(steps)
 }
 
-fn plan_creation_and_settings(
+fn plan_bridge_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
     desired: &DesiredBridgeConfig,
@@ -92,7 +92,12 @@ fn plan_creation_and_settings(
     // and adjusts it to the bridge's ports.
     let current_mtu = existing.map_or(DEFAULT_MTU, |bridge| bridge.link.mtu);
     if let Some(desired_mtu) = desired.mtu.filter(|mtu| *mtu != current_mtu) {
-        steps.push(Step::new_set_mtu(NetnsSide::Host, &desired.name, desired_mtu, current_mtu));
+        steps.push(Step::build_set_mtu_step(
+            NetnsSide::Host,
+            &desired.name,
+            desired_mtu,
+            current_mtu,
+        ));
     }
     Ok(steps)
 }
@@ -110,7 +115,7 @@ fn plan_enslave_port(
         None => {
             nic_users::reject_userspace_ovs_port(ctx, port)?;
             let old_master = None;
-            steps.push(Step::new_set_master(port, Some(bridge_name), old_master));
+            steps.push(Step::build_master_change_step(port, Some(bridge_name), old_master));
         }
         master if master == existing_bridge.map(|bridge| bridge.link.index) => {}
         Some(_) => return Err(already_enslaved_error(ctx, port)),

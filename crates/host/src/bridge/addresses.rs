@@ -37,7 +37,7 @@ pub(super) fn find_new_addresses(
     desired: &DesiredBridgeConfig,
     steps: &[Step],
 ) -> Result<Vec<IpAddr>> {
-    let recorded = list_recorded(ctx, desired)?;
+    let recorded = list_recorded_bridge_ips(ctx, desired)?;
     let is_new = |ip: &&IpNetwork| {
         !recorded.contains(ip) || steps.iter().any(|step| ip_added_by_step(step) == Some(ip.ip()))
     };
@@ -47,7 +47,7 @@ pub(super) fn find_new_addresses(
 
 /// Checks that the addresses that `steps` would add are free and shadow nothing, before anything is
 /// recorded.
-pub(super) fn check_planned_addresses(
+pub(super) fn reclaim_and_validate_planned_ips(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
     steps: &[Step],
@@ -56,13 +56,16 @@ pub(super) fn check_planned_addresses(
     reclaim_and_check_addresses(ctx, desired, &new_addresses, HostLinkIpAssignmentStage::Planned)?;
 
     // A recorded address returns as in a repair, whatever routes the host has got since.
-    let recorded = list_recorded(ctx, desired)?;
+    let recorded = list_recorded_bridge_ips(ctx, desired)?;
     let mut unrecorded = desired.addresses.clone();
     unrecorded.retain(|ip| !recorded.contains(ip));
     shadowing::check_new_addresses(ctx, &desired.name, &unrecorded, &desired.ports)
 }
 
-fn list_recorded(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<IpNetwork>> {
+fn list_recorded_bridge_ips(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+) -> Result<Vec<IpNetwork>> {
     if desired.addresses.is_empty() {
         return Ok(Vec::new());
     }
@@ -83,7 +86,7 @@ pub(super) fn reclaim_and_check_addresses(
 }
 
 /// Lists a bridge's addresses, except link-scope ones. Empty if the bridge does not exist.
-pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+pub fn list_bridge_ips_in_kernel(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     Ok(read_non_link_local_addresses(ctx, name)?.iter().map(|address| address.ip).collect())
 }
 
@@ -119,21 +122,22 @@ struct AddressRemoval {
 
 impl AddressRemoval {
     fn plan(name: &IfName, current: &[IpNetwork], to_remove: &[IpNetwork]) -> Self {
-        let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
+        let delete_step =
+            |ip: &IpNetwork| Step::build_delete_address_step(NetnsSide::Host, name, *ip);
         let mut deletions_and_cleanup: Vec<Step> = to_remove.iter().map(delete_step).collect();
 
         let mut preparation = Vec::new();
-        if endangers_secondary_address(current, to_remove)
-            && is_promotion_set_to(name.as_str(), OFF)
+        if removal_may_delete_secondary_ipv4(current, to_remove)
+            && promote_secondaries_sysctl_equals(name.as_str(), OFF)
         {
-            preparation.push(enable_promotion_step(name));
-            deletions_and_cleanup.push(disable_promotion_step(name));
+            preparation.push(build_promote_secondaries_on_step(name));
+            deletions_and_cleanup.push(build_promote_secondaries_off_step(name));
         }
         Self { preparation, deletions_and_cleanup }
     }
 }
 
-fn endangers_secondary_address(current: &[IpNetwork], to_remove: &[IpNetwork]) -> bool {
+fn removal_may_delete_secondary_ipv4(current: &[IpNetwork], to_remove: &[IpNetwork]) -> bool {
     let is_in_removed_subnet =
         |ip: &IpNetwork| to_remove.iter().any(|removed| removed.contains(ip.ip()));
     current.iter().any(|ip| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip))
@@ -143,22 +147,23 @@ fn endangers_secondary_address(current: &[IpNetwork], to_remove: &[IpNetwork]) -
 const ON: &str = "1";
 const OFF: &str = "0";
 
-fn promotion_sysctl_key(link: &str) -> String {
+fn format_promote_secondaries_sysctl_key(link: &str) -> String {
     format!("net/ipv4/conf/{link}/promote_secondaries")
 }
 
-fn is_promotion_set_to(link: &str, expected: &str) -> bool {
-    sysctl::get(&promotion_sysctl_key(link)).is_some_and(|value| value.trim() == expected)
+fn promote_secondaries_sysctl_equals(link: &str, expected: &str) -> bool {
+    sysctl::get(&format_promote_secondaries_sysctl_key(link))
+        .is_some_and(|value| value.trim() == expected)
 }
 
-fn enable_promotion_step(name: &IfName) -> Step {
-    let setting = Sysctl::new(promotion_sysctl_key(name.as_str()), ON);
-    Step::new_set_sysctl(NetnsSide::Host, setting, OFF)
+fn build_promote_secondaries_on_step(name: &IfName) -> Step {
+    let setting = Sysctl::new(format_promote_secondaries_sysctl_key(name.as_str()), ON);
+    Step::build_set_sysctl_step(NetnsSide::Host, setting, OFF)
 }
 
-fn disable_promotion_step(name: &IfName) -> Step {
-    let setting = Sysctl::new(promotion_sysctl_key(name.as_str()), OFF);
-    Step::new_set_sysctl(NetnsSide::Host, setting, ON)
+fn build_promote_secondaries_off_step(name: &IfName) -> Step {
+    let setting = Sysctl::new(format_promote_secondaries_sysctl_key(name.as_str()), OFF);
+    Step::build_set_sysctl_step(NetnsSide::Host, setting, ON)
 }
 
 /// Plans turning `promote_secondaries` off, in case a command was killed while removing
@@ -169,9 +174,9 @@ pub(crate) fn plan_promote_secondaries_reset(
 ) -> Option<Step> {
     // If the sysctl is on by default for new links, netpipe did not turn it on.
     let is_left_on = removed_ips.iter().any(IpNetwork::is_ipv4)
-        && is_promotion_set_to(name.as_str(), ON)
-        && !is_promotion_set_to("default", ON);
-    is_left_on.then(|| disable_promotion_step(name))
+        && promote_secondaries_sysctl_equals(name.as_str(), ON)
+        && !promote_secondaries_sysctl_equals("default", ON);
+    is_left_on.then(|| build_promote_secondaries_off_step(name))
 }
 
 /// Removes addresses from the record and then from the bridge, under the bridge's lock.
@@ -187,7 +192,7 @@ pub fn remove_from_record_and_bridge(
     let error_prefix = format!("cannot remove addresses from bridge `{name}`");
     with_error_context(&error_prefix, || {
         let _lock = ctx.lock_bridge(name)?;
-        let steps = plan_removal(name, &list_current(ctx, name)?, to_remove);
+        let steps = plan_removal(name, &list_bridge_ips_in_kernel(ctx, name)?, to_remove);
         bridge_record::unrecord_then_remove_addresses(ctx, name, to_remove, || {
             run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
         })
@@ -256,7 +261,7 @@ mod tests {
     fn plan_change(old: &str, new: &str) -> Vec<Step> {
         let name = "absent0".parse().unwrap();
         let [old, new] = [old, new].map(|ip| ip.parse().unwrap());
-        let addition = Step::new_add_address(NetnsSide::Host, &name, new);
+        let addition = Step::build_add_address_step(NetnsSide::Host, &name, new);
         plan_replacement(&name, &[old], &[old], &[new], vec![addition])
     }
 

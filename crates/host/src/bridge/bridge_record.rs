@@ -119,7 +119,7 @@ pub(crate) fn write_record_then_apply<T>(
     record: &BridgeRecord,
     apply: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
+    let is_empty = !record.has_bridge_config_or_topology() && record.port_vlans.is_empty();
     // No record and an empty record mean the same, so neither has to be written over the other.
     let is_unchanged = match before {
         Some(before) => before == record,
@@ -159,7 +159,7 @@ pub fn update_recorded_options(
         change(config);
         // An unfinished change still has to set its leaving ports down.
         if config.replaces.is_none() {
-            config.forget_former_ports();
+            config.drop_down_flags_of_removed_ports();
         }
     }
 
@@ -199,14 +199,14 @@ pub(super) fn is_for_tenant_vlans(ctx: &Context, name: &IfName) -> Result<bool> 
     let is_on_bridge =
         |spec: &NetworkSpec| spec.is_tenant_vlan() && spec.bridge.as_ref() == Some(name);
     Ok(*name == IfName::default_vlan_bridge()
-        || ctx.registry()?.readable_networks()?.iter().any(|(_, spec)| is_on_bridge(spec)))
+        || ctx.registry()?.list_decodable_networks()?.iter().any(|(_, spec)| is_on_bridge(spec)))
 }
 
 /// Deletes the record of a bridge that no longer exists, if the record has only port VLANs, as for
 /// a bridge that `netpipe attach` created. That is done so that a later bridge of that name does
 /// not inherit the recorded port VLANs.
 pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
-    let record = find(ctx, name)?.filter(|record| !record.records_bridge_itself());
+    let record = find(ctx, name)?.filter(|record| !record.has_bridge_config_or_topology());
     if record.is_none() || links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(());
     }
@@ -226,7 +226,7 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
 /// This function takes no Compose lock, because that lock must be taken before all others. If
 /// another process changes a service's record meanwhile, the update here fails and is skipped. That
 /// is safe, because the other process has looked up the new link itself.
-pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
+pub fn update_bridge_ifindex_in_compose_records(ctx: &Context, name: &IfName) -> Result<()> {
     let records = ctx.registry()?.list_compose_records()?;
     for record in records.into_iter().flatten() {
         let mut after = record.clone();
@@ -269,6 +269,6 @@ pub fn list_nic_port_records_of_bridge(
 
 /// Returns whether a NIC has moved its addresses to the bridge, which then also has the NIC's MAC
 /// and MTU.
-pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
+pub(crate) fn bridge_has_taken_over_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
     Ok(list_nic_port_records_of_bridge(ctx, bridge)?.iter().any(|port| port.moved.is_some()))
 }

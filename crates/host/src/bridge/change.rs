@@ -14,7 +14,7 @@
 //! - `after` has the options to record: `requested`, plus the list of pending removals.
 
 pub use super::change_plan::{
-    PlannedBridgeChange, merge_if_options_differ, reclaim_ips_and_plan_change,
+    PlannedBridgeChange, fill_in_recorded_options_if_changing, reclaim_ips_and_plan_change,
 };
 pub use super::option_differences::omits_recorded_option;
 
@@ -33,7 +33,7 @@ use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::{Executor, fault_injection};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::BridgeRecord;
-use netpipe_registry::undo::revert_own_change;
+use netpipe_registry::undo::record_with_own_change_reverted;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 
@@ -51,7 +51,7 @@ pub fn create_or_reconfigure_bridge(
     let name = &desired.name;
     // `change_lock` keeps out other changes of bridges and tunnels throughout, even while the
     // bridge's own lock is released.
-    let change_lock = ctx.lock_link_changes()?;
+    let change_lock = ctx.lock_bridge_and_tunnel_changes()?;
     let bridge_lock = ctx.lock_bridge(name)?;
     let Some(change) = reclaim_ips_and_plan_change(ctx, desired)? else {
         // There is nothing to reconfigure: the bridge is missing, is not marked as netpipe's, or
@@ -69,7 +69,7 @@ impl PlannedBridgeChange {
     /// Carries out the change and `further_work`, and undoes the change if either fails.
     ///
     /// The work has two halves, because of the order in which locks must be taken:
-    /// - `run_first_steps` changes the bridge itself, under `bridge_lock`.
+    /// - `check_ips_and_run_steps_before_removals` changes the bridge itself, under `bridge_lock`.
     /// - `finish` starts without that lock. It updates the containers' MTUs, runs `further_work`,
     ///   and removes the old addresses.
     fn apply(
@@ -91,9 +91,13 @@ impl PlannedBridgeChange {
 
         // The address removals come last, because they cannot be fully undone.
         let (first_steps, removals) = addresses::partition_trailing_removal_steps(&self.steps);
-        if let Err(error) =
-            self.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps)
-        {
+        if let Err(error) = self.check_ips_and_run_steps_before_removals(
+            ctx,
+            desired,
+            &new_addresses,
+            &mut executor,
+            first_steps,
+        ) {
             // Hold the lock through the undo, so that no other command relies on the reverted changes.
             return Err(self.undo(ctx, name, &record, &mut executor, Some(bridge_lock), error)?);
         }
@@ -118,7 +122,8 @@ impl PlannedBridgeChange {
     /// current topology becomes its owner.
     fn build_new_record(&self, ctx: &Context, name: &IfName) -> BridgeRecord {
         let before = self.before.as_ref();
-        let claim_for_topology = before.is_none_or(|record| !record.records_bridge_itself());
+        let claim_for_topology =
+            before.is_none_or(|record| !record.has_bridge_config_or_topology());
         let mut record =
             bridge_record::clone_or_build_bridge_record(ctx, name, claim_for_topology, before);
         record.config = Some(self.after.clone());
@@ -127,7 +132,7 @@ impl PlannedBridgeChange {
 
     /// Checks the new addresses and runs `first_steps`, which remove no address. The caller holds
     /// the bridge's lock.
-    fn run_first_steps(
+    fn check_ips_and_run_steps_before_removals(
         &self,
         ctx: &Context,
         desired: &DesiredBridgeConfig,
@@ -145,10 +150,10 @@ impl PlannedBridgeChange {
         )?;
 
         executor.run_steps(first_steps)?;
-        // Restore the ports' VLANs without probing for a loop. `check_no_bridge_loop` decides below
+        // Restore the ports' VLANs without probing for a loop. `probe_for_loop_if_change_may_close_one` decides below
         // whether a probe is needed.
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
-        self.check_no_bridge_loop(ctx, name)
+        self.probe_for_loop_if_change_may_close_one(ctx, name)
     }
 
     /// Updates the attachments, runs `further_work` and then the address `removals`, and records the
@@ -199,7 +204,8 @@ impl PlannedBridgeChange {
         // below.
         let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
             .with_prefix(&format!("cannot change bridge `{name}`"));
-        let undo_result = record_result.and_then(|()| self.roll_back_ports(ctx, name, failed_mtu));
+        let undo_result = record_result
+            .and_then(|()| self.restore_ovs_ports_vlans_and_mtus(ctx, name, failed_mtu));
         Ok(match undo_result {
             Ok(()) => error,
             Err(undo_error) => error.with_hint(format!(
@@ -225,11 +231,12 @@ impl PlannedBridgeChange {
         }
         let empty = BridgeRecord::new(&ctx.host, &written.name);
         let before = self.before.as_ref().unwrap_or(&empty);
-        registry.update_record(&stored, &revert_own_change(&stored, &written, before)?)
+        registry
+            .update_record(&stored, &record_with_own_change_reverted(&stored, &written, before)?)
     }
 
     /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
-    fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
+    fn probe_for_loop_if_change_may_close_one(&self, ctx: &Context, name: &IfName) -> Result<()> {
         let old_options = self.before.as_ref().and_then(|record| record.config.as_ref());
         let is_new_port = |nic| old_options.is_none_or(|recorded| !recorded.ports.contains(nic));
         if self.after.ports.iter().any(is_new_port)
@@ -243,7 +250,12 @@ impl PlannedBridgeChange {
     /// Restores what rolling back the steps does not: Open vSwitch ports, the VLANs of ports, and
     /// the attachments' MTU. `failed_mtu` is the default MTU of attachments under the failed
     /// change.
-    fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
+    fn restore_ovs_ports_vlans_and_mtus(
+        &self,
+        ctx: &Context,
+        name: &IfName,
+        failed_mtu: Option<u32>,
+    ) -> Result<()> {
         let Some(pending_removal) = &self.after.replaces else {
             return Ok(());
         };

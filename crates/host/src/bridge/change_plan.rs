@@ -46,18 +46,18 @@ pub fn reclaim_ips_and_plan_change(
 /// Returns `named` with the bridge's other options, if it replaces a value or drops an address or a
 /// port, or if a killed change has to be finished. Returns `None` if `bridge::add` suffices, or has
 /// to refuse the bridge.
-pub fn merge_if_options_differ(
+pub fn fill_in_recorded_options_if_changing(
     ctx: &Context,
     named: &DesiredBridgeConfig,
 ) -> Result<Option<DesiredBridgeConfig>> {
-    fn named_or<T: Clone>(named: &[T], recorded: &[T]) -> Vec<T> {
+    fn requested_list_or_else_recorded<T: Clone>(named: &[T], recorded: &[T]) -> Vec<T> {
         if named.is_empty() { recorded } else { named }.to_vec()
     }
 
     // A running change may yet be undone, so wait for it. A dry run may lack the right to lock.
     let mut record = bridge_record::find(ctx, &named.name)?;
     if record.as_ref().is_some_and(change_steps::is_change_in_progress)
-        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
+        && let Ok(_link_changes_lock) = ctx.lock_bridge_and_tunnel_changes()
     {
         record = bridge_record::find(ctx, &named.name)?;
     }
@@ -66,8 +66,8 @@ pub fn merge_if_options_differ(
     };
     let current = build_current_options(ctx, named, record.as_ref(), &bridge)?;
     let merged = DesiredBridgeConfig {
-        addresses: named_or(&named.addresses, &current.addresses),
-        ports: named_or(&named.ports, &current.ports),
+        addresses: requested_list_or_else_recorded(&named.addresses, &current.addresses),
+        ports: requested_list_or_else_recorded(&named.ports, &current.ports),
         mtu: named.mtu.or(current.mtu),
         mac: named.mac.or(current.mac),
         stp: named.stp || current.stp,
@@ -128,7 +128,7 @@ fn plan_change(
     let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
     validate_new_settings(ctx, name, &current, &after)?;
     let steps = super::host_paths::guard_steps(ctx, steps)?;
-    addresses::check_planned_addresses(ctx, desired, &steps)?;
+    addresses::reclaim_and_validate_planned_ips(ctx, desired, &steps)?;
 
     let commands = list_shell_commands(ctx, name, &after, &steps)?;
     Ok(Some(PlannedBridgeChange { before, after, steps, reasons, commands }))
@@ -271,7 +271,7 @@ fn select_addresses_to_remove(
     candidates.sort();
     candidates.dedup();
     if !candidates.is_empty() {
-        exclude_gateway_addresses(ctx, name, current, &mut candidates)?;
+        exclude_gateway_ips_from_removal(ctx, name, current, &mut candidates)?;
     }
     Ok(candidates)
 }
@@ -293,13 +293,13 @@ fn may_change_mtu(
 /// The containers of those networks would otherwise lose their router. There is one exception: if
 /// the network has no NAT and the user gave the address to `bridge add`, then it is the user's to
 /// remove.
-fn exclude_gateway_addresses(
+fn exclude_gateway_ips_from_removal(
     ctx: &Context,
     name: &IfName,
     current: &RecordedBridgeConfig,
     to_remove: &mut Vec<IpNetwork>,
 ) -> Result<()> {
-    for (_, network) in ctx.registry()?.readable_networks()? {
+    for (_, network) in ctx.registry()?.list_decodable_networks()? {
         if network.bridge.as_ref() != Some(name) {
             continue;
         }
@@ -364,15 +364,16 @@ fn validate_new_settings(
         loop_detection::check_can_disable_stp(ctx, name)?;
     }
     if after.stp {
-        crate::recorded_loops::check_stp(ctx, name)?;
+        crate::recorded_loops::reject_enabling_stp_if_it_blocks_gateway(ctx, name)?;
     }
 
     // A mesh is a tunnel that connects each host directly to all others. STP would mistake that for
     // a loop, and block a path that two hosts need.
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
-        && let Some(mesh) =
-            tunnels.find(|tunnel| tunnel.is_mesh() && tunnel.bridge.as_ref() == Some(name))
+        && let Some(mesh) = tunnels.find(|tunnel| {
+            tunnel.has_bridge_port_per_remote_host() && tunnel.bridge.as_ref() == Some(name)
+        })
     {
         return Err(Error::conflict(format!(
             "the spanning tree protocol (STP) would separate two hosts of the mesh `{}`",
@@ -384,7 +385,7 @@ fn validate_new_settings(
     if let Some(mtu) = after.mtu {
         // The kernel deletes IPv6 addresses if the MTU falls too low, so check the MTU against the
         // addresses that the bridge will have after the change.
-        let mut final_addresses = addresses::list_current(ctx, name)?;
+        let mut final_addresses = addresses::list_bridge_ips_in_kernel(ctx, name)?;
         if let Some(pending_removal) = &after.replaces {
             final_addresses.retain(|ip| !pending_removal.addresses.contains(ip));
         }
@@ -407,7 +408,7 @@ fn dry_run_attachment_mtu_changes(
     };
 
     // Give `bridge_mtus` the MTU and the ports that the bridge will have after the change.
-    if port::bridge_has_nic_addresses(ctx, name)? {
+    if port::bridge_has_taken_over_nic_addresses(ctx, name)? {
         ctx.warn_once(format!("`{name}` has the MTU of the NIC whose addresses it has taken"));
     } else {
         bridge_mtus.configured_mtu = after.mtu;

@@ -43,7 +43,7 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     let replaced = config.replaces.clone().unwrap_or_default();
 
-    let add_options = build_add_options(netlink, name, config)?;
+    let add_options = build_desired_config_from_record(netlink, name, config)?;
     let new_mac = choose_new_mac(ctx, name, config, &replaced, link.mac)?;
     let change = BridgeChange {
         add_options: &add_options,
@@ -58,12 +58,12 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     // A former port may serve another bridge by now.
     let mut leaving = replaced.ports.clone();
-    leaving.retain(|port| steps.iter().any(|step| releases_port(step, port)));
+    leaving.retain(|port| steps.iter().any(|step| step_removes_port_from_bridge(step, port)));
     steps.extend(port_state::plan_ports_down(ctx, name, &leaving)?);
 
     // Neighbours cache which MAC has an address, so a new MAC or a new address is announced to
     // them.
-    let addresses_in_kernel = addresses::list_current(ctx, name)?;
+    let addresses_in_kernel = addresses::list_bridge_ips_in_kernel(ctx, name)?;
     let ips_to_announce = list_addresses_to_announce(&change, &addresses_in_kernel, new_mac);
     if let Some(mac) = new_mac.or(link.mac)
         && !ips_to_announce.is_empty()
@@ -91,7 +91,7 @@ pub(super) fn plan_bridge_reconfiguration(
     Ok(steps)
 }
 
-fn releases_port(step: &Step, port: &IfName) -> bool {
+fn step_removes_port_from_bridge(step: &Step, port: &IfName) -> bool {
     matches!(step, Step::SetMaster { name, master: None, .. } | Step::Ovs(OvsStep::DelPort { name, .. }) if name == port)
 }
 
@@ -111,7 +111,7 @@ struct MacChange {
     old: Mac,
 }
 
-fn build_add_options(
+fn build_desired_config_from_record(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     config: &RecordedBridgeConfig,
@@ -147,7 +147,7 @@ fn choose_new_mac(
         None if drops_recorded_mac => Some(default_mac(ctx, name)),
         requested_mac => requested_mac,
     };
-    if new_mac == current_mac || port::bridge_has_nic_addresses(ctx, name)? {
+    if new_mac == current_mac || port::bridge_has_taken_over_nic_addresses(ctx, name)? {
         return Ok(None);
     }
     Ok(new_mac)
@@ -196,7 +196,7 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
     // The bridge's MTU is set here, before that of the containers' ports. If the bridge had already
     // inherited the new value from its ports, the kernel would not treat it as explicitly set.
     if config.mtu.is_some()
-        && !port::bridge_has_nic_addresses(ctx, name)?
+        && !port::bridge_has_taken_over_nic_addresses(ctx, name)?
         && let Some(mut bridge_mtus) = BridgeMtuSnapshot::read(ctx, name)?
     {
         bridge_mtus.configured_mtu = config.mtu;
@@ -230,7 +230,7 @@ fn plan_and_simulate_port_removals(
         {
             simulated_bridge.ports.remove(position);
             let new_master = None;
-            steps.push(Step::new_set_master(nic, new_master, Some(name)));
+            steps.push(Step::build_master_change_step(nic, new_master, Some(name)));
         }
     }
     steps
@@ -379,7 +379,7 @@ pub(super) fn resume_interrupted_change(
         ctx,
         name,
         &plan_bridge_reconfiguration(ctx, name, &config)?,
-        LoopCheck::probe_if(!config.ports.is_empty()),
+        LoopCheck::select_probe_mode_if_loop_possible(!config.ports.is_empty()),
     )?;
     Ok(Some(config))
 }

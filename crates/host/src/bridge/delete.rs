@@ -20,7 +20,7 @@ use netpipe_sys::link::Link;
 pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
     with_error_context(&format!("cannot remove bridge `{name}`"), || {
         let _lock = ctx.lock_bridge(name)?;
-        reject_attachments_and_gateways(ctx, name)?;
+        reject_if_used_by_attachment_or_network(ctx, name)?;
 
         if ovs { ovs_bridge::delete(ctx, name) } else { delete_linux_bridge(ctx, name) }
     })
@@ -31,7 +31,10 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
 /// checked that the host needs none of them.
 ///
 /// The records go last, so that repeating a killed prune still finds all these bridges.
-pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<Vec<&'n IfName>> {
+pub fn delete_unused_bridges_in_batch<'n>(
+    ctx: &Context,
+    names: &[&'n IfName],
+) -> Result<Vec<&'n IfName>> {
     let host = &mut ctx.open_host_netlink()?;
     let _locks = ctx.lock_links(host, &names.iter().copied().collect())?;
 
@@ -40,7 +43,7 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
     let mut candidates = Vec::new();
     let mut records = Vec::new();
     for &name in names {
-        if let Ok(Some(bridge)) = find_own_and_empty(ctx, name)
+        if let Ok(Some(bridge)) = find_own_bridge_if_unused(ctx, name)
             && let Ok(record) = bridge_record::find(ctx, name)
         {
             empty.push(name);
@@ -68,7 +71,7 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
     let mut executor = Executor::new(host, None, &ctx.interrupt);
     let mut outcome = executor.run_steps(&rule_steps).and_then(|()| {
         // Deleting the rules may have taken long.
-        let names = links::select_own(&mut ctx.open_host_netlink()?, candidates);
+        let names = links::filter_link_names_still_owned(&mut ctx.open_host_netlink()?, candidates);
         if names.len() < empty.len() {
             return Err(Error::conflict("a bridge has changed in the meantime"));
         }
@@ -83,8 +86,8 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
     Ok(empty)
 }
 
-fn find_own_and_empty(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
-    reject_attachments_and_gateways(ctx, name)?;
+fn find_own_bridge_if_unused(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
+    reject_if_used_by_attachment_or_network(ctx, name)?;
     require_no_tunnel_ports(ctx, name)?;
     if !port::list_nic_port_records_of_bridge(ctx, name)?.is_empty() {
         return Ok(None);
@@ -111,12 +114,12 @@ pub fn delete_or_disown(ctx: &Context, name: &IfName, ovs: bool) -> Result<()> {
         mac: None,
         mark: Some(mark.clone()),
     };
-    let cut_off = match super::host_paths::check_steps(ctx, &[removal]) {
+    let cut_off = match super::host_paths::reject_steps_that_cut_host_off(ctx, &[removal]) {
         Err(error) if error.kind() == ErrorKind::Conflict => error,
         _ => return Err(refusal),
     };
 
-    let mut steps = Vec::from_iter(plan_rule_removal(name)?);
+    let mut steps = Vec::from_iter(plan_bridge_firewall_rule_removal(name)?);
     steps.push(Step::SetAlias {
         side: NetnsSide::Host,
         name: name.clone(),
@@ -130,18 +133,18 @@ pub fn delete_or_disown(ctx: &Context, name: &IfName, ovs: bool) -> Result<()> {
     Ok(())
 }
 
-fn plan_rule_removal(bridge: &IfName) -> Result<Option<Step>> {
+fn plan_bridge_firewall_rule_removal(bridge: &IfName) -> Result<Option<Step>> {
     let rules = firewall::list_own_bridge_accept_rules(Some(bridge.as_str()))?;
     Ok((!rules.is_empty()).then_some(Step::DelRules(rules)))
 }
 
-fn reject_attachments_and_gateways(ctx: &Context, name: &IfName) -> Result<()> {
-    if ctx.is_link_used(name)? {
+fn reject_if_used_by_attachment_or_network(ctx: &Context, name: &IfName) -> Result<()> {
+    if ctx.is_link_used_by_any_attachment(name)? {
         return Err(Error::conflict("attachments use it")
             .with_hint("see `netpipe list`; detach them first"));
     }
 
-    for (network, spec) in ctx.registry()?.readable_networks()? {
+    for (network, spec) in ctx.registry()?.list_decodable_networks()? {
         if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
             return Err(Error::conflict(format!("the gateway of network `{network}` is on it"))
                 .with_hint(format!(
@@ -158,7 +161,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
     // the bridge would take those addresses with it.
     port::require_no_moved_addresses(ctx, name)?;
-    let mut steps = Vec::from_iter(plan_rule_removal(name)?);
+    let mut steps = Vec::from_iter(plan_bridge_firewall_rule_removal(name)?);
 
     let bridge = find(ctx, name)?;
     let leaving;
@@ -167,7 +170,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         // The bridge may belong to someone else, for example if the user has deleted netpipe's
         // bridge and created another of the same name.
         if !bridge.is_owned_by_netpipe() && !is_unfinished {
-            return delete_record_of_replaced_bridge(ctx, name);
+            return delete_record_of_now_foreign_bridge(ctx, name);
         }
         require_no_tunnel_ports(ctx, name)?;
         reject_unrecorded_container_ports(ctx, bridge)?;
@@ -176,7 +179,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         leaving = Vec::from_iter(bridge.ports.iter().filter_map(|port| port.name.parse().ok()));
         for port in &leaving {
             let new_master = None;
-            steps.push(Step::new_set_master(port, new_master, Some(name)));
+            steps.push(Step::build_master_change_step(port, new_master, Some(name)));
         }
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
@@ -189,7 +192,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         leaving = list_ports_of_lost_bridge(ctx, name)?;
     }
     let ports_down = port_state::plan_ports_down(ctx, name, &leaving)?;
-    super::host_paths::check_steps(ctx, &[&steps[..], &ports_down].concat())?;
+    super::host_paths::reject_steps_that_cut_host_off(ctx, &[&steps[..], &ports_down].concat())?;
 
     // Only the record says which ports were found down, so they go down before it is deleted.
     let mut host = ctx.open_host_netlink()?;
@@ -225,9 +228,9 @@ fn list_ports_of_lost_bridge(ctx: &Context, bridge: &IfName) -> Result<Vec<IfNam
 ///
 /// # Errors
 /// Returns a conflict if no options were recorded for the bridge.
-fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    let is_recorded =
-        bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());
+fn delete_record_of_now_foreign_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    let is_recorded = bridge_record::find(ctx, name)?
+        .is_some_and(|record| record.has_bridge_config_or_topology());
     let had_options = if is_recorded { bridge_record::delete(ctx, name)? } else { false };
     if !had_options {
         let removal =

@@ -28,7 +28,7 @@ pub fn configure_host_as_gateway(
     gateways: &[IpNetwork],
     replace_conflicting: bool,
 ) -> Result<bool> {
-    let current = addresses::list_current(ctx, name)?;
+    let current = addresses::list_bridge_ips_in_kernel(ctx, name)?;
     let mut missing = gateways.to_vec();
     missing.retain(|gateway| !current.contains(gateway));
 
@@ -44,8 +44,11 @@ pub fn configure_host_as_gateway(
         )));
     }
 
-    let remove = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
-    super::host_paths::check_steps(ctx, &Vec::from_iter(conflicting.iter().map(remove)))?;
+    let remove = |ip: &IpNetwork| Step::build_delete_address_step(NetnsSide::Host, name, *ip);
+    super::host_paths::reject_steps_that_cut_host_off(
+        ctx,
+        &Vec::from_iter(conflicting.iter().map(remove)),
+    )?;
 
     // Forwarding follows the addresses, which may be refused: turning it off again would also turn
     // it off on the links of NAT and direct routes.

@@ -59,7 +59,7 @@ pub fn has_attachment_ports(netlink: &mut NetlinkSocket, name: &str) -> Result<b
 
 /// Returns whether a port's alias shows that netpipe created the port, and not as a tunnel.
 pub fn is_attachment_mark(alias: &str) -> bool {
-    alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_mark(alias)
+    alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_owner_mark(alias)
 }
 
 pub fn global_addresses_of_link(
@@ -76,7 +76,7 @@ pub fn global_addresses_of_link(
 /// Looks up a Linux bridge with its ports. Returns `None` if no link has the name, and fails if
 /// another kind of link has it.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
-    let Some(bridge) = find_without_ports(ctx, name)? else {
+    let Some(bridge) = find_bridge_without_listing_ports(ctx, name)? else {
         return Ok(None);
     };
     let error_message = || format!("cannot look up the ports of `{name}`");
@@ -92,7 +92,10 @@ pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge
 }
 
 /// Looks up a bridge without its ports, because listing the ports makes the kernel scan all links.
-pub(crate) fn find_without_ports(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
+pub(crate) fn find_bridge_without_listing_ports(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<LinuxBridge>> {
     let mut netlink = ctx.open_host_netlink()?;
     let error_message = || format!("cannot look up bridge `{name}`");
     let Some(link) = link::find(&mut netlink, name.as_str()).or_fail_with(error_message)? else {

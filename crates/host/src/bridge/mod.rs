@@ -33,7 +33,7 @@ pub(crate) mod recorded_vlans;
 pub mod repair;
 pub mod vlan_filtering;
 
-pub use delete::{delete, delete_empty_together, delete_or_disown};
+pub use delete::{delete, delete_or_disown, delete_unused_bridges_in_batch};
 pub use linux_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
@@ -121,17 +121,19 @@ pub struct BridgeAddOutcome {
 /// makes an automatically created bridge permanent.
 pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
-        mtu::change_cards(ctx, &desired.name, &desired.ports, || lock_and_add(ctx, desired))
+        mtu::add_nics_with_mtu_check_and_resize(ctx, &desired.name, &desired.ports, || {
+            lock_and_add(ctx, desired)
+        })
     })
 }
 
 fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     let _lock = ctx.lock_bridge(&desired.name)?;
     let PlannedAdd { state, steps } = plan_add(ctx, desired)?;
-    of_network::store_awaited_reports(ctx)?;
+    of_network::store_bridge_origin_in_waiting_networks(ctx)?;
 
     let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
-    addresses::check_planned_addresses(ctx, desired, &steps)?;
+    addresses::reclaim_and_validate_planned_ips(ctx, desired, &steps)?;
 
     // Write the record, and then change the kernel. A permanent bridge's record is merged with the
     // request. For any other bridge, the recorded options are replaced, and the bridge is recorded
@@ -142,15 +144,15 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
         // recorded, no container can take them, so this check is final.
         let stage = HostLinkIpAssignmentStage::Recorded;
         addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage)?;
-        let loop_check = LoopCheck::probe_if(!desired.ports.is_empty());
+        let loop_check = LoopCheck::select_probe_mode_if_loop_possible(!desired.ports.is_empty());
         run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
     })?;
 
     // The bridge is ready, and nothing below fails the command.
     crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
     let created = state == BridgeState::Missing;
-    if created || !is_declared(ctx) {
-        ownership::note_own_bridge(ctx, &desired.name);
+    if created || !is_request_from_compose_or_topology(ctx) {
+        ownership::save_bridge_as_owned_by_netpipe(ctx, &desired.name);
     }
     warn_of_managers_and_firewall(ctx, desired, created);
 
@@ -161,7 +163,7 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
 
 /// Returns whether the request comes from a file. Applying that again takes no bridge back from a
 /// network manager.
-fn is_declared(ctx: &Context) -> bool {
+fn is_request_from_compose_or_topology(ctx: &Context) -> bool {
     ctx.origin.is_compose_provider() || ctx.origin.topology_name().is_some()
 }
 
@@ -224,7 +226,7 @@ pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig
 pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
         let steps = plan_add(ctx, desired)?.steps;
-        addresses::check_planned_addresses(ctx, desired, &steps)?;
+        addresses::reclaim_and_validate_planned_ips(ctx, desired, &steps)?;
         Ok(steps_to_shell_commands(&steps, NsenterPrefix::NONE))
     })
 }
@@ -252,13 +254,14 @@ impl BridgeState {
 }
 
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
-    if is_declared(ctx)
-        && let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, &desired.name)?
+    if is_request_from_compose_or_topology(ctx)
+        && let Some(awaited) =
+            ownership::find_unavailable_bridge_taken_by_manager(ctx, &desired.name)?
     {
         return Err(awaited.to_error());
     }
     if desired.stp {
-        crate::recorded_loops::check_stp(ctx, &desired.name)?;
+        crate::recorded_loops::reject_enabling_stp_if_it_blocks_gateway(ctx, &desired.name)?;
     }
 
     // An Open vSwitch bridge has its owner mark in that switch's database, and a Linux bridge in
@@ -292,7 +295,7 @@ pub fn find_existing_linux_bridge(
 ) -> Result<Option<LinuxBridge>> {
     match desired.vlans {
         Some(_) => find(ctx, &desired.name),
-        None => linux_bridge::find_without_ports(ctx, &desired.name),
+        None => linux_bridge::find_bridge_without_listing_ports(ctx, &desired.name),
     }
 }
 
@@ -308,10 +311,10 @@ pub fn plan_addresses_and_link_up(
         .addresses
         .iter()
         .filter(|ip| !current_addresses.iter().any(|address| address.ip == **ip))
-        .map(|ip| Step::new_add_address(side, name, *ip))
+        .map(|ip| Step::build_add_address_step(side, name, *ip))
         .collect();
     if !is_up {
-        steps.push(Step::new_link_up(side, name));
+        steps.push(Step::build_link_up_step(side, name));
     }
     steps
 }

@@ -19,10 +19,12 @@ use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
-use netpipe_plan::mtu::tunnel::{fit_tunnel_port, tunnel_to_limit};
-use netpipe_plan::mtu::{MtuLimits, MtuSubject, choose_mtus, requested_mtu, resize_record};
+use netpipe_plan::mtu::tunnel::{set_tunnel_port_mtu_in_record, tunnel_record_to_mtu_limit};
+use netpipe_plan::mtu::{
+    LinkNeedingMtu, MtuLimits, choose_mtus, record_with_new_mtu, requested_mtu,
+};
 use netpipe_plan::router::{NetnsConfigObject, names};
-use netpipe_plan::tunnel::converge_all_links_steps;
+use netpipe_plan::tunnel::plan_converging_all_tunnel_links;
 use netpipe_plan::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
@@ -53,7 +55,7 @@ pub(crate) fn update_bridge_and_port_mtus(
 }
 
 /// Runs `add`, which makes `nics` ports of the bridge, unless an MTU would then harm the host.
-pub(super) fn change_cards<T>(
+pub(super) fn add_nics_with_mtu_check_and_resize<T>(
     ctx: &Context,
     bridge: &IfName,
     nics: &[IfName],
@@ -62,13 +64,13 @@ pub(super) fn change_cards<T>(
     if nics.is_empty() {
         return add();
     }
-    check_new_cards(ctx, bridge, nics)?;
-    refit_ports_after(ctx, bridge, add)
+    reject_nics_with_harmful_mtu(ctx, bridge, nics)?;
+    run_change_then_update_port_mtus(ctx, bridge, add)
 }
 
 /// Fails if one of `nics` would lower the MTU of a bridge that must keep it, or if the host's
 /// addresses are on a NIC that the bridge cannot match.
-fn check_new_cards(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> {
+fn reject_nics_with_harmful_mtu(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> {
     let Some(bridge) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(());
     };
@@ -80,11 +82,12 @@ fn check_new_cards(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> 
         };
         // A bridge of netpipe's with its own MTU does not follow its ports.
         if bridge.is_foreign() || bridge.configured_mtu.is_none() {
-            bridge.reject_narrow_port(ctx, &format!("`{nic}`"), link.mtu)?;
+            bridge.reject_port_lowering_protected_bridge_mtu(ctx, &format!("`{nic}`"), link.mtu)?;
         }
 
-        let lowers_nic =
-            |tunnel: &&TunnelRecord| tunnel_to_limit(tunnel).is_rigid && tunnel.mtu < link.mtu;
+        let lowers_nic = |tunnel: &&TunnelRecord| {
+            tunnel_record_to_mtu_limit(tunnel).is_rigid && tunnel.mtu < link.mtu
+        };
         if let Some(tunnel) = bridge.tunnels.iter().find(lowers_nic)
             && !linux_bridge::global_addresses_of_link(&links::list_addresses(netlink)?, link.index)
                 .is_empty()
@@ -101,7 +104,7 @@ fn check_new_cards(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> 
 
 /// Runs `change`, which adds or removes cards, and then resizes netpipe's ports if the bridge's limits
 /// have changed. A failure to do so is only a warning, because a repair catches up on it.
-pub(super) fn refit_ports_after<T>(
+pub(super) fn run_change_then_update_port_mtus<T>(
     ctx: &Context,
     bridge: &IfName,
     change: impl FnOnce() -> Result<T>,
@@ -135,7 +138,7 @@ fn update_tunnel_port_mtu(ctx: &Context, limits: &MtuLimits, name: &IfName) -> R
         return Ok(());
     };
     let mut fitted = record.clone();
-    fit_tunnel_port(limits, &mut fitted);
+    set_tunnel_port_mtu_in_record(limits, &mut fitted);
     if fitted == record {
         return Ok(());
     }
@@ -146,7 +149,7 @@ fn update_tunnel_port_mtu(ctx: &Context, limits: &MtuLimits, name: &IfName) -> R
         return Ok(());
     }
     registry.update_record(&record, &fitted)?;
-    let steps = converge_all_links_steps(&record, &fitted, &link_states);
+    let steps = plan_converging_all_tunnel_links(&record, &fitted, &link_states);
     run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
@@ -171,9 +174,9 @@ impl BridgeMtuSnapshot {
             let requested = requested_mtu(&record).filter(|_| !looks_inherited);
             let requested = requested.or(limits.cap_network_mtu(&record));
             let chosen =
-                choose_mtus(&limits, MtuSubject::Interface(record.access_vlan()), requested);
+                choose_mtus(&limits, LinkNeedingMtu::Interface(record.access_vlan()), requested);
             // A macvlan on the bridge, for example, is no port of it.
-            if record.kind.has_host_end()
+            if record.kind.is_kind_with_veth_end_on_host()
                 && (chosen.link, chosen.port) != (record.mtu, record.port_mtu())
             {
                 to_resize.push((record, chosen.link));
@@ -214,7 +217,7 @@ impl BridgeMtuSnapshot {
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<Vec<Step>> {
         let limits = self.to_limits();
-        let networks = ctx.registry()?.readable_networks()?;
+        let networks = ctx.registry()?.list_decodable_networks()?;
         let network_mtus: HashMap<_, _> = networks
             .iter()
             .filter_map(|(name, spec)| spec.mtu.map(|mtu| (names::vlan_link_ifname(name), mtu)))
@@ -236,10 +239,10 @@ impl BridgeMtuSnapshot {
 
             let mtus = limits.router_link_mtus(network_mtus.get(&name).copied());
 
-            steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtus.port, port.mtu));
+            steps.push(Step::build_set_mtu_step(NetnsSide::Host, &name, mtus.port, port.mtu));
             let router = RouterStepNetns::Router(names::router_netns_name(&tenant, store));
             let router_end_mtu = NetnsConfigObject::Mtu(name, mtus.link);
-            steps.push(router.wrap_step(RouterStep::Add(router_end_mtu)));
+            steps.push(router.wrap_as_step_in_netns(RouterStep::Add(router_end_mtu)));
         }
         Ok(steps)
     }
@@ -258,7 +261,7 @@ impl BridgeMtuSnapshot {
                     command!("netpipe exec", owner.target, "ip link set", owner.ifname, "mtu", mtu);
                 commands.push(resize.to_string());
             }
-            let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
+            let port_mtu = record_with_new_mtu(&limits, &record, mtu).port_mtu();
             if let Some(name) = &record.host_ifname
                 && port_mtu != record.port_mtu()
             {
@@ -294,7 +297,7 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -
 
     let netlink = &mut ctx.open_host_netlink()?;
     if !is_own_bridge(ctx, netlink, bridge)?
-        || bridge_record::bridge_has_nic_addresses(ctx, bridge)?
+        || bridge_record::bridge_has_taken_over_nic_addresses(ctx, bridge)?
     {
         return Ok(());
     }
@@ -363,7 +366,7 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
 pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Step> {
     let mut steps = Vec::new();
     if mtu != before {
-        steps.push(Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before));
+        steps.push(Step::build_set_mtu_step(NetnsSide::Host, bridge, mtu, before));
     }
 
     // If the MTU becomes large enough for IPv6 again, disable `accept_ra` again. A link that
@@ -433,7 +436,7 @@ pub(crate) fn set_attachment_mtu(
     check_attachment_accepts_mtu(record, mtu)?;
 
     let registry = ctx.registry()?;
-    let resized = resize_record(limits, record, mtu);
+    let resized = record_with_new_mtu(limits, record, mtu);
 
     // A target that is not running here gets the MTU from its record when the link is recreated.
     let TargetState::Here(resolved_target) = &locked.target_state else {
@@ -464,13 +467,13 @@ fn plan_veth_pair_mtu(
     // When lowering the MTU, skip a veth end whose MTU someone else has lowered even further.
     let plan_end = |side, name, mtu: u32, link: &Link| {
         let needs_change = if is_increase { link.mtu != mtu } else { link.mtu > mtu };
-        needs_change.then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
+        needs_change.then(|| Step::build_set_mtu_step(side, name, mtu, link.mtu))
     };
 
     let dev = &record.owner.ifname;
     let mut steps = Vec::new();
     if let Some(link) = open_target.netns_state.link(dev) {
-        steps.extend(plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link));
+        steps.extend(plan_end(NetnsSide::Target, dev, record.interface_mtu_capped_by_dhcp(), link));
     }
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut open_target.host_netlink, name)?

@@ -10,10 +10,10 @@ use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_exec::mtu_pin;
 use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
-use netpipe_lookup::ovs::{compute_tunnel_mtu, may_be_internal_port};
-use netpipe_plan::mtu::tunnel::tunnel_to_limit;
+use netpipe_lookup::ovs::{compute_tunnel_mtu, is_openvswitch_or_tun_link};
+use netpipe_plan::mtu::tunnel::tunnel_record_to_mtu_limit;
 use netpipe_plan::mtu::{BridgeMtuControl, DEFAULT_MTU, MtuLimits, TunnelMtuLimit};
-use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
+use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_owner_mark};
 use netpipe_spec::{IfName, OvsdbRemote};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -58,7 +58,7 @@ impl BridgeMtuSnapshot {
     }
 
     /// Reads like [`Self::read`], from the Open vSwitch database `db` if one is given.
-    pub fn read_in_db(
+    pub fn read_mtus_using_given_ovsdb(
         ctx: &Context,
         name: &IfName,
         db: Option<&OvsdbRemote>,
@@ -133,7 +133,7 @@ impl BridgeMtuSnapshot {
         link: Link,
         mut tunnels: Vec<TunnelRecord>,
     ) -> Result<Option<Self>> {
-        if !ctx.has_ovs() || !may_be_internal_port(&link) {
+        if !ctx.has_ovs() || !is_openvswitch_or_tun_link(&link) {
             return Ok(None);
         }
         let rows = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
@@ -141,7 +141,8 @@ impl BridgeMtuSnapshot {
             return Ok(None);
         };
 
-        let system_ports = row.ports_except_local().filter(|port| port.is_system_port());
+        let system_ports =
+            row.ports_except_local().filter(|port| port.has_only_host_link_interfaces());
         let names: HashSet<_> = system_ports.map(|port| &port.name).collect();
         let mut ports = links::list(netlink)?;
         ports.retain(|port| names.contains(&port.name));
@@ -172,7 +173,7 @@ impl BridgeMtuSnapshot {
         let name: IfName = link.name.parse()?;
         let recorded_links: HashSet<_> = tunnels
             .iter()
-            .flat_map(TunnelRecord::per_link_records)
+            .flat_map(TunnelRecord::split_into_record_per_link)
             .map(|tunnel_link| tunnel_link.name.to_string())
             .collect();
         tunnel_mtus.retain(|(port, _)| !recorded_links.contains(port));
@@ -188,7 +189,7 @@ impl BridgeMtuSnapshot {
         };
         let mut bridge =
             Self { name, link, configured_mtu: None, ports, tunnels, other_tunnels, control };
-        let follows_card = control == BridgeMtuControl::ForeignPorts && bridge.has_card();
+        let follows_card = control == BridgeMtuControl::ForeignPorts && bridge.has_nic_port();
         if !is_own && !follows_card {
             bridge.configured_mtu = Some(bridge.link.mtu);
         }
@@ -200,7 +201,7 @@ impl BridgeMtuSnapshot {
             && let Some(config) = bridge_record::find(ctx, &self.name)?.and_then(|record| record.config)
             && config.mtu.is_some()
             // A bridge that has taken over a NIC's addresses stands in for that NIC, and has its MTU.
-            && !bridge_record::bridge_has_nic_addresses(ctx, &self.name)?
+            && !bridge_record::bridge_has_taken_over_nic_addresses(ctx, &self.name)?
         {
             self.configured_mtu = config.mtu;
         }
@@ -216,15 +217,15 @@ impl BridgeMtuSnapshot {
         self.ports.iter().filter(|port| !links::has_owner_mark(port))
     }
 
-    pub(crate) fn has_card(&self) -> bool {
+    pub(crate) fn has_nic_port(&self) -> bool {
         self.cards().next().is_some()
     }
 
     /// Returns the limits for a change of the whole bridge.
     pub(crate) fn to_limits(&self) -> MtuLimits {
         // Without a configured MTU or a card, only a Linux bridge rises to the MTU of its tunnels.
-        let is_bare_switch = !self.link.is_bridge() && !self.has_card();
-        let tunnels = self.tunnels.iter().map(tunnel_to_limit);
+        let is_bare_switch = !self.link.is_bridge() && !self.has_nic_port();
+        let tunnels = self.tunnels.iter().map(tunnel_record_to_mtu_limit);
         MtuLimits {
             uplink: self.configured_mtu.or(is_bare_switch.then_some(DEFAULT_MTU)),
             cards: self.cards().map(|card| card.mtu).collect(),
@@ -247,20 +248,21 @@ impl BridgeMtuSnapshot {
     /// own traffic should have.
     pub(crate) fn is_held_down(&self, ctx: &Context) -> Result<bool> {
         let mut own_ports = self.ports.iter().filter(|port| links::has_owner_mark(port));
-        Ok(self.has_card()
+        Ok(self.has_nic_port()
             && self.link.mtu < self.to_limits().default_mtus().bridge
             && own_ports.any(|port| port.mtu == self.link.mtu)
-            && (self.is_foreign() || self.carries_host(ctx)?))
+            && (self.is_foreign() || self.carries_host_traffic_to_nic(ctx)?))
     }
 
     /// Returns whether the host reaches a card through this bridge.
-    pub(crate) fn carries_host(&self, ctx: &Context) -> Result<bool> {
-        Ok(self.has_card() && !addresses::list_current(ctx, &self.name)?.is_empty())
+    pub(crate) fn carries_host_traffic_to_nic(&self, ctx: &Context) -> Result<bool> {
+        Ok(self.has_nic_port()
+            && !addresses::list_bridge_ips_in_kernel(ctx, &self.name)?.is_empty())
     }
 
     /// Fails if a port with the MTU `port_mtu`, which `subject` describes, would lower a bridge that
     /// is somebody else's or carries the host's traffic.
-    pub(crate) fn reject_narrow_port(
+    pub(crate) fn reject_port_lowering_protected_bridge_mtu(
         &self,
         ctx: &Context,
         subject: &str,
@@ -269,7 +271,7 @@ impl BridgeMtuSnapshot {
         let Self { name, link, .. } = self;
         let is_protected = match self.control {
             _ if port_mtu >= link.mtu => false,
-            BridgeMtuControl::Netpipe => self.carries_host(ctx)?,
+            BridgeMtuControl::Netpipe => self.carries_host_traffic_to_nic(ctx)?,
             BridgeMtuControl::ForeignPorts => true,
             BridgeMtuControl::ForeignFixed => false,
         };
@@ -304,7 +306,7 @@ pub fn read_for_new_link(
     let bridge = match attach_point {
         AttachPoint::Bridge(RequestedBridge::Existing(link)) => {
             let ports = list_ports(netlink, link)?;
-            probe_segment::note_bridge_ports(ctx, link, &ports)?;
+            probe_segment::cache_whether_ports_reach_unknown_hosts(ctx, link, &ports)?;
             Some(BridgeMtuSnapshot::from_links(ctx, link, ports)?)
         }
         AttachPoint::Ovs(switch) if switch.row.is_some() => {
@@ -312,7 +314,7 @@ pub fn read_for_new_link(
             if is_own && switch.mtu == Some(DEFAULT_MTU) {
                 None
             } else {
-                BridgeMtuSnapshot::read_in_db(ctx, &switch.name, Some(&switch.db))?
+                BridgeMtuSnapshot::read_mtus_using_given_ovsdb(ctx, &switch.name, Some(&switch.db))?
             }
         }
         _ => None,
@@ -333,11 +335,11 @@ pub fn read_for_recreated_link(
     let AttachPoint::Bridge(RequestedBridge::Existing(link)) = attach_point else {
         return read_for_new_link(ctx, netlink, attach_point);
     };
-    read_once_per_command(ctx, netlink, link)
+    read_cached_bridge_mtu_limits(ctx, netlink, link)
 }
 
 /// Returns the limits for one link on the Linux bridge `link`, with all its recorded tunnels.
-pub(super) fn read_once_per_command(
+pub(super) fn read_cached_bridge_mtu_limits(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     link: &Link,
@@ -347,10 +349,10 @@ pub(super) fn read_once_per_command(
         return Ok(limits.clone());
     }
 
-    let ports = sample_ports(ctx, netlink, link)?;
+    let ports = list_ports_that_determine_bridge_mtu(ctx, netlink, link)?;
     // A card settles whether to probe. Without one, any of the other ports may.
     if !ports.iter().all(links::has_owner_mark) {
-        probe_segment::note_bridge_ports(ctx, link, &ports)?;
+        probe_segment::cache_whether_ports_reach_unknown_hosts(ctx, link, &ports)?;
     }
     let tunnels = list_readable_tunnels(ctx, link)?;
     let limits = BridgeMtuSnapshot::from_links_and_tunnels(ctx, link, ports, tunnels)?
@@ -360,7 +362,11 @@ pub(super) fn read_once_per_command(
 }
 
 /// Fails if the port for a requested MTU would raise that of somebody else's bridge.
-pub fn reject_wide_port(limits: &MtuLimits, bridge: &IfName, requested: Option<u32>) -> Result<()> {
+pub fn reject_port_raising_foreign_bridge_mtu(
+    limits: &MtuLimits,
+    bridge: &IfName,
+    requested: Option<u32>,
+) -> Result<()> {
     match requested.zip(limits.max_port_mtu()) {
         Some((mtu, bridge_mtu)) if mtu > bridge_mtu => Err(Error::conflict(format!(
             "an MTU of {mtu} would raise that of `{bridge}` from {bridge_mtu}, and netpipe has not \
@@ -383,23 +389,23 @@ fn list_readable_tunnels(ctx: &Context, bridge: &Link) -> Result<Vec<TunnelRecor
             bridge.name == name || bridge.altnames.iter().any(|altname| altname == name)
         })
     };
-    let tunnels = ctx.registry()?.shared_tunnels()?;
+    let tunnels = ctx.registry()?.cached_tunnel_records()?;
     Ok(tunnels.iter().filter(is_here).cloned().collect())
 }
 
 fn is_tunnel_link(port: &Link) -> bool {
-    port.alias.as_deref().is_some_and(is_tunnel_mark)
+    port.alias.as_deref().is_some_and(is_tunnel_owner_mark)
 }
 
 pub(crate) fn list_ports(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
     let ports = link::list_bridge_ports(netlink, bridge.index)
-        .or_fail_with(|| format_ports_error(bridge))?;
-    mtu_pin::note_ports(bridge.index, &ports);
+        .or_fail_with(|| format_port_lookup_failure(bridge))?;
+    mtu_pin::cache_first_bridge_port(bridge.index, &ports);
     Ok(ports)
 }
 
 /// Returns those ports of a Linux bridge that determine its MTU, mostly without listing them all.
-pub(super) fn sample_ports(
+pub(super) fn list_ports_that_determine_bridge_mtu(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &Link,
@@ -407,11 +413,11 @@ pub(super) fn sample_ports(
     let ports = ctx
         .bridge_port_samples
         .read(netlink, bridge)
-        .or_fail_with(|| format_ports_error(bridge))?;
-    mtu_pin::note_ports(bridge.index, &ports);
+        .or_fail_with(|| format_port_lookup_failure(bridge))?;
+    mtu_pin::cache_first_bridge_port(bridge.index, &ports);
     Ok(ports)
 }
 
-fn format_ports_error(bridge: &Link) -> String {
+fn format_port_lookup_failure(bridge: &Link) -> String {
     format!("cannot look up the ports of `{}`", bridge.name)
 }

@@ -10,10 +10,13 @@ use super::mtu_limits::{self, BridgeMtuSnapshot};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::AttachPoint;
-use netpipe_lookup::ovs::may_be_internal_port;
-use netpipe_lookup::peer_paths::find_current_paths;
-use netpipe_plan::mtu::tunnel::{fit_tunnel_port, fit_unbound_tunnel_port, tunnel_to_limit};
-use netpipe_plan::mtu::{BridgeMtuControl, MtuLimits, resize_record};
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
+use netpipe_plan::mtu::tunnel::{
+    set_tunnel_port_mtu_ignoring_bound_dev, set_tunnel_port_mtu_in_record,
+    tunnel_record_to_mtu_limit,
+};
+use netpipe_plan::mtu::{BridgeMtuControl, MtuLimits, record_with_new_mtu};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
@@ -26,24 +29,31 @@ pub const RIGID_TUNNEL_ADVICE: &str =
     "use another bridge, or pass --remote and --local instead of --dev";
 
 /// One reading of a bridge, with which all of its attachments can be compared.
-pub struct BridgeMtuFit {
+pub struct AttachmentMtuComparer {
     limits: MtuLimits,
     is_held_down: bool,
     ports: HashSet<String>,
 }
 
-impl BridgeMtuFit {
+impl AttachmentMtuComparer {
     /// Reads the attachment's bridge. Returns `None` if it has none, or the bridge is missing.
     pub fn read(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
-        if !record.kind.has_host_end() {
+        if !record.kind.is_kind_with_veth_end_on_host() {
             return Ok(None);
         }
-        let bridge = BridgeMtuSnapshot::read_in_db(ctx, &record.link, record.ovs_db.as_ref())?;
+        let bridge = BridgeMtuSnapshot::read_mtus_using_given_ovsdb(
+            ctx,
+            &record.link,
+            record.ovs_db.as_ref(),
+        )?;
         bridge.map(|bridge| Self::new(ctx, &bridge)).transpose()
     }
 
     /// Reads like [`Self::read`], but spares the store. What it finds must be confirmed with `read`.
-    pub fn read_quickly(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+    pub fn read_approximate_bridge_mtu_limits(
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Result<Option<Self>> {
         if record.kind != LinkKind::Bridge {
             return Self::read(ctx, record);
         }
@@ -57,7 +67,7 @@ impl BridgeMtuFit {
 
     /// Returns what [`Self::refit`] does, for a caller that has no other attachment to compare. The cost
     /// does not grow with the ports of a Linux bridge.
-    pub fn refit_one(
+    pub fn compute_record_if_mtu_must_change(
         ctx: &Context,
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,
@@ -72,7 +82,7 @@ impl BridgeMtuFit {
         let plugged_port = port.filter(|port| port.master == Some(link.index));
 
         // Most links fit, which the limits that the command has already read can show.
-        let limits = mtu_limits::read_once_per_command(ctx, netlink, &link)?;
+        let limits = mtu_limits::read_cached_bridge_mtu_limits(ctx, netlink, &link)?;
         let estimate = Self {
             is_held_down: !limits.cards.is_empty() && link.mtu < limits.default_mtus().bridge,
             limits,
@@ -82,7 +92,7 @@ impl BridgeMtuFit {
             return Ok(None);
         }
 
-        let mut ports = mtu_limits::sample_ports(ctx, netlink, &link)?;
+        let mut ports = mtu_limits::list_ports_that_determine_bridge_mtu(ctx, netlink, &link)?;
         ports.extend(plugged_port);
         let bridge = BridgeMtuSnapshot::from_links_and_records(ctx, &link, ports)?;
         Ok(Self::new(ctx, &bridge)?.refit(record))
@@ -98,11 +108,11 @@ impl BridgeMtuFit {
 
     /// Returns the record with the MTUs that its link should have now, or `None` if they fit.
     pub fn refit(&self, record: &AttachmentRecord) -> Option<AttachmentRecord> {
-        let mut mtu = self.limits.running_link_mtu(record);
+        let mut mtu = self.limits.choose_mtu_for_running_link(record);
         if check_attachment_accepts_mtu(record, mtu).is_err() {
             mtu = record.mtu;
         }
-        let mut fitted = resize_record(&self.limits, record, mtu);
+        let mut fitted = record_with_new_mtu(&self.limits, record, mtu);
 
         // A port that is to be plugged in again must not resize somebody else's bridge.
         let is_plugged = self.ports.contains(record.host_ifname.as_ref()?.as_str());
@@ -120,7 +130,7 @@ impl BridgeMtuFit {
 
 /// Returns whether the MTU of the attachment's bridge suggests a closer look. This needs no list of
 /// the bridge's ports, and so misses a bridge that they hold down.
-pub fn may_need_refit(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn attachment_mtu_may_need_change(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(bridge) = links::find(&mut ctx.open_host_netlink()?, &record.link)? else {
         return Ok(false);
     };
@@ -130,7 +140,7 @@ pub fn may_need_refit(ctx: &Context, record: &AttachmentRecord) -> Result<bool> 
     let explains_mtu = |tunnel: &TunnelRecord| {
         tunnel.bridge.as_ref() == Some(&record.link) && tunnel.mtu == record.mtu
     };
-    Ok(!ctx.registry()?.shared_tunnels()?.iter().any(explains_mtu))
+    Ok(!ctx.registry()?.cached_tunnel_records()?.iter().any(explains_mtu))
 }
 
 /// Returns the limits for a router's existing `port`, if it is about to join its bridge or holds it
@@ -152,9 +162,9 @@ pub fn read_limits_if_port_may_resize(
     }
 
     let bridge = if let AttachPoint::Ovs(switch) = attach_point {
-        BridgeMtuSnapshot::read_in_db(ctx, &switch.name, Some(&switch.db))?
+        BridgeMtuSnapshot::read_mtus_using_given_ovsdb(ctx, &switch.name, Some(&switch.db))?
     } else {
-        let ports = mtu_limits::sample_ports(ctx, netlink, link)?;
+        let ports = mtu_limits::list_ports_that_determine_bridge_mtu(ctx, netlink, link)?;
         Some(BridgeMtuSnapshot::from_links(ctx, link, ports)?)
     };
     Ok(match bridge {
@@ -164,7 +174,7 @@ pub fn read_limits_if_port_may_resize(
 }
 
 /// Returns the names of netpipe's ports that keep a bridge below the MTU of its cards.
-pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>> {
+pub fn list_own_ports_lowering_bridge_mtu(ctx: &Context) -> Result<HashSet<String>> {
     let host_links = links::list(&mut ctx.open_host_netlink()?)?;
     let mut ports_by_master: HashMap<_, Vec<_>> = HashMap::new();
     for port in &host_links {
@@ -176,13 +186,13 @@ pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>>
     let mut bridges = Vec::new();
     for link in host_links.iter().filter(|link| link.is_bridge()) {
         let ports = ports_by_master.remove(&link.index).unwrap_or_default();
-        if may_be_held_down(link, &ports) {
+        if own_ports_may_lower_bridge_mtu(link, &ports) {
             let ports = ports.into_iter().cloned().collect();
             bridges.push(BridgeMtuSnapshot::from_links(ctx, link, ports)?);
         }
     }
     // The switch's own objects report that it does not answer.
-    bridges.extend(read_suspect_switches(ctx, &host_links).unwrap_or_default());
+    bridges.extend(read_ovs_bridges_with_suspect_low_mtu(ctx, &host_links).unwrap_or_default());
 
     let mut names = HashSet::new();
     for bridge in bridges {
@@ -197,8 +207,11 @@ pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>>
 }
 
 /// Reads the Open vSwitch bridges that netpipe's ports may hold down.
-fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<BridgeMtuSnapshot>> {
-    if !host_links.iter().any(may_be_internal_port) || !ctx.has_ovs() {
+fn read_ovs_bridges_with_suspect_low_mtu(
+    ctx: &Context,
+    host_links: &[Link],
+) -> Result<Vec<BridgeMtuSnapshot>> {
+    if !host_links.iter().any(is_openvswitch_or_tun_link) || !ctx.has_ovs() {
         return Ok(Vec::new());
     }
     let links_by_name: HashMap<_, _> = host_links.iter().map(|link| (&link.name, link)).collect();
@@ -210,7 +223,7 @@ fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<Bridg
             .filter_map(|port| links_by_name.get(&port.name).copied())
             .collect();
         if let Some(link) = links_by_name.get(&row.name)
-            && may_be_held_down(link, &ports)
+            && own_ports_may_lower_bridge_mtu(link, &ports)
         {
             switches.extend(BridgeMtuSnapshot::read(ctx, &row.name.parse()?)?);
         }
@@ -218,36 +231,36 @@ fn read_suspect_switches(ctx: &Context, host_links: &[Link]) -> Result<Vec<Bridg
     Ok(switches)
 }
 
-fn may_be_held_down(bridge: &Link, ports: &[&Link]) -> bool {
+fn own_ports_may_lower_bridge_mtu(bridge: &Link, ports: &[&Link]) -> bool {
     let is_wider_card = |port: &&Link| !links::has_owner_mark(port) && port.mtu > bridge.mtu;
     ports.iter().any(is_wider_card) && ports.iter().any(|port| links::has_owner_mark(port))
 }
 
 /// Gives the tunnel's link an MTU that does not resize its Linux bridge, if the kernel allows that.
-pub(crate) fn fit_tunnel_to_bridge(
+pub(crate) fn fit_tunnel_record_mtu_to_bridge(
     ctx: &Context,
     bridge: &BridgeMtuSnapshot,
     record: &mut TunnelRecord,
 ) -> Result<()> {
     let mut limits = bridge.to_limits();
-    let is_rigid = tunnel_to_limit(record).is_rigid;
+    let is_rigid = tunnel_record_to_mtu_limit(record).is_rigid;
     if record.dev.is_some()
-        && (bridge.is_foreign() || bridge.carries_host(ctx)?)
-        && (!is_rigid || is_routed_through_dev(ctx, record)?)
+        && (bridge.is_foreign() || bridge.carries_host_traffic_to_nic(ctx)?)
+        && (!is_rigid || are_peers_routed_through_tunnel_dev(ctx, record)?)
     {
         // The bridge's other tunnels with `--dev` are widened in their turn.
         for tunnel in &mut limits.tunnels {
             tunnel.is_rigid = false;
         }
-        fit_unbound_tunnel_port(&limits, record);
+        set_tunnel_port_mtu_ignoring_bound_dev(&limits, record);
     } else {
-        fit_tunnel_port(&limits, record);
+        set_tunnel_port_mtu_in_record(&limits, record);
     }
     Ok(())
 }
 
 /// Returns whether the host's routes lead to each of the tunnel's peers through its `--dev` anyway.
-fn is_routed_through_dev(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
+fn are_peers_routed_through_tunnel_dev(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
     // A link-local address means nothing without its interface (`vxlan_config_validate`).
     let mut endpoints = record.remotes().chain(record.encap.local);
     if endpoints.any(|ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())) {
@@ -257,7 +270,7 @@ fn is_routed_through_dev(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
     let netlink = &mut ctx.open_host_netlink()?;
     let mut find_paths = |dev| {
         let pathless = TunnelRecord { dev, paths: Vec::new(), ..record.clone() };
-        find_current_paths(netlink, &pathless).map(|current| current.paths)
+        compare_recorded_paths_with_routes(netlink, &pathless).map(|current| current.paths)
     };
     let paths = find_paths(record.dev.clone())?;
     Ok(!paths.is_empty()
@@ -282,7 +295,7 @@ pub(crate) fn read_bridge_of_tunnel(
 }
 
 /// Describes a tunnel whose link keeps its bridge below the MTU of the bridge's cards.
-pub(crate) fn describe_narrow_tunnel_port(
+pub(crate) fn describe_tunnel_lowering_bridge_mtu(
     ctx: &Context,
     record: &TunnelRecord,
 ) -> Result<Option<String>> {
@@ -301,7 +314,7 @@ pub(crate) fn describe_narrow_tunnel_port(
 
     let bridge = BridgeMtuSnapshot::from_links(ctx, &link, ports)?;
     let mut fitted = record.clone();
-    fit_tunnel_to_bridge(ctx, &bridge, &mut fitted)?;
+    fit_tunnel_record_mtu_to_bridge(ctx, &bridge, &mut fitted)?;
     let is_cause = fitted.port_mtu() > record.port_mtu() && bridge.is_held_down(ctx)?;
     Ok(is_cause
         .then(|| format!("its link's MTU of {} holds that of `{name}` down", record.port_mtu())))
@@ -309,15 +322,17 @@ pub(crate) fn describe_narrow_tunnel_port(
 
 /// Returns the tunnels, with their bridges, that hold a bridge down and whose links no repair can
 /// widen.
-pub fn list_rigid_narrow_tunnels(ctx: &Context) -> Result<Vec<(TunnelRecord, IfName)>> {
+pub fn list_unfixable_tunnels_lowering_bridge_mtu(
+    ctx: &Context,
+) -> Result<Vec<(TunnelRecord, IfName)>> {
     let mut tunnels = ctx.registry()?.tunnels()?;
-    tunnels.retain(|tunnel| !tunnel.ovs && tunnel_to_limit(tunnel).is_rigid);
+    tunnels.retain(|tunnel| !tunnel.ovs && tunnel_record_to_mtu_limit(tunnel).is_rigid);
     if tunnels.is_empty() {
         return Ok(Vec::new());
     }
-    let ports = list_ports_holding_bridges_down(ctx)?;
+    let ports = list_own_ports_lowering_bridge_mtu(ctx)?;
     tunnels.retain(|tunnel| ports.contains(tunnel.name.as_str()));
-    tunnels.retain(|tunnel| !is_routed_through_dev(ctx, tunnel).unwrap_or(false));
+    tunnels.retain(|tunnel| !are_peers_routed_through_tunnel_dev(ctx, tunnel).unwrap_or(false));
     let with_bridge = |tunnel: TunnelRecord| tunnel.bridge.clone().map(|bridge| (tunnel, bridge));
     Ok(tunnels.into_iter().filter_map(with_bridge).collect())
 }

@@ -19,9 +19,9 @@ const MAX_REPORTS_PER_WRITE: usize = 100;
 
 /// Returns whether `bridge add` or another program has created the bridge, also if a reboot has
 /// taken it away. Any bridge of Open vSwitch counts, because its link has no mark.
-pub fn is_users_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+pub fn is_bridge_created_explicitly(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)? else {
-        return Ok(ownership::find_wait_for_missing(ctx, name)?.is_some()
+        return Ok(ownership::find_awaited_link_if_saved_as_foreign(ctx, name)?.is_some()
             || bridge_record::find(ctx, name)?.is_some_and(|record| record.config.is_some()));
     };
     match link.alias.as_deref() {
@@ -31,13 +31,13 @@ pub fn is_users_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     }
 }
 
-/// Like [`is_users_bridge`], but also counts the bridges from `bridge add` on other hosts, and reads
+/// Like [`is_bridge_created_explicitly`], but also counts the bridges from `bridge add` on other hosts, and reads
 /// the mark of an Open vSwitch bridge.
-pub fn is_users_bridge_on_any_host(ctx: &Context, name: &IfName) -> Result<bool> {
+pub fn is_bridge_created_explicitly_on_any_host(ctx: &Context, name: &IfName) -> Result<bool> {
     let records = ctx.registry()?.list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
     let mut records = records.into_iter().flatten();
     Ok(records.any(|record| record.name == *name && record.config.is_some())
-        || (is_users_bridge(ctx, name)? && !is_automatic_ovs_bridge(ctx, name)?))
+        || (is_bridge_created_explicitly(ctx, name)? && !is_automatic_ovs_bridge(ctx, name)?))
 }
 
 fn is_automatic_ovs_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
@@ -56,7 +56,7 @@ pub fn has_port_in_vlan(ctx: &Context, name: &IfName, vlan: VlanId) -> Result<bo
 }
 
 pub fn has_tunnel_in_vlan(ctx: &Context, name: &IfName, vlan: VlanId) -> Result<bool> {
-    let records = ctx.registry()?.tunnel_record_results()?;
+    let records = ctx.registry()?.list_tunnels_with_decode_errors()?;
     Ok(records.into_iter().flatten().any(|tunnel| {
         tunnel.bridge.as_ref() == Some(name)
             && (tunnel.vlan == Some(vlan) || tunnel.vlans.added.contains(vlan))
@@ -68,7 +68,7 @@ pub(super) fn plan_creation_if_missing(ctx: &Context, name: &IfName) -> Result<V
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some()
         || !is_for_tenant_vlans(ctx, name)?
         || ovs_bridge::name_refers_to_ovs(ctx, name)?
-        || is_users_bridge(ctx, name)?
+        || is_bridge_created_explicitly(ctx, name)?
     {
         return Ok(Vec::new());
     }
@@ -79,7 +79,7 @@ pub(super) fn plan_creation_if_missing(ctx: &Context, name: &IfName) -> Result<V
 
 /// Runs `add_port`, for which the bridge is created if it is for tenants' VLANs and missing. The
 /// caller holds the bridge's lock.
-pub(super) fn with_bridge_created<T>(
+pub(super) fn ensure_tenant_bridge_then_add_port<T>(
     ctx: &Context,
     name: &IfName,
     add_port: impl FnOnce() -> Result<T>,
@@ -96,7 +96,7 @@ pub(super) fn with_bridge_created<T>(
 /// the bridge's lock.
 pub(super) fn delete_if_unused_or_warn(ctx: &Context, name: &IfName) {
     let delete = || {
-        if !is_for_tenant_vlans(ctx, name)? || ctx.is_link_used(name)? {
+        if !is_for_tenant_vlans(ctx, name)? || ctx.is_link_used_by_any_attachment(name)? {
             return Ok(());
         }
         let step = Step::DelUnusedBridge {
@@ -113,36 +113,42 @@ pub(super) fn delete_if_unused_or_warn(ctx: &Context, name: &IfName) {
 }
 
 /// Returns the network with this host's report on its bridge, if it awaits one.
-pub fn add_awaited_report(ctx: &Context, record: &NetworkRecord) -> Result<Option<NetworkRecord>> {
+pub fn build_record_with_awaited_bridge_report(
+    ctx: &Context,
+    record: &NetworkRecord,
+) -> Result<Option<NetworkRecord>> {
     let registry = ctx.registry()?;
     let bridge = record.spec.bridge.as_ref();
-    let Some(bridge) = bridge.filter(|_| registry.awaits_bridge_report(record)) else {
+    let Some(bridge) = bridge.filter(|_| registry.awaits_this_hosts_vlan_bridge_report(record))
+    else {
         return Ok(None);
     };
 
-    let report = if is_users_bridge(ctx, bridge)? {
+    let report = if is_bridge_created_explicitly(ctx, bridge)? {
         BridgeReport::OfUser
-    } else if ctx.has_host_link(bridge)? || registry.link_is_used(bridge)? {
+    } else if ctx.has_host_link(bridge)? || registry.is_link_used_by_attachment(bridge)? {
         BridgeReport::Automatic
     } else {
         BridgeReport::Missing
     };
-    registry.with_bridge_report(record, report).map(Some)
+    registry.network_with_this_hosts_bridge_report(record, report).map(Some)
 }
 
 /// Stores the reports that networks await from this host, so that no later change of a bridge
 /// affects who carries their VLANs.
-pub fn store_awaited_reports(ctx: &Context) -> Result<()> {
-    if !ownership::may_write_notes(ctx) || ctx.records.is_offline() {
+pub fn store_bridge_origin_in_waiting_networks(ctx: &Context) -> Result<()> {
+    if !ownership::may_write_state_files(ctx) || ctx.records.is_offline() {
         return Ok(());
     }
     let registry = ctx.registry()?;
     let mut lost_races = 0;
     while lost_races < netpipe_registry::MAX_CAS_ATTEMPTS {
-        let (revision, networks) = registry.networks_with_revision()?;
+        let (revision, networks) = registry.list_networks_with_store_revision()?;
         let mut reported = Vec::new();
         for (name, record) in networks {
-            reported.extend(add_awaited_report(ctx, &record)?.map(|record| (name, record)));
+            reported.extend(
+                build_record_with_awaited_bridge_report(ctx, &record)?.map(|record| (name, record)),
+            );
             if reported.len() == MAX_REPORTS_PER_WRITE {
                 break;
             }
@@ -150,7 +156,7 @@ pub fn store_awaited_reports(ctx: &Context) -> Result<()> {
         if reported.is_empty() {
             return Ok(());
         }
-        if !registry.put_networks(&reported, None, revision)? {
+        if !registry.put_networks_if_unchanged_since(&reported, None, revision)? {
             lost_races += 1;
         }
     }

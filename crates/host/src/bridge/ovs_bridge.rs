@@ -21,13 +21,13 @@ use crate::port_state;
 use netpipe_base::{Error, Result, ResultExt as _, ShellCommand, command};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_lookup::ovs::{choose_datapath_type, may_be_internal_port};
+use netpipe_lookup::ovs::{choose_datapath_type, is_openvswitch_or_tun_link};
 use netpipe_plan::link_kind::bridge as plan;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark,
 };
-use netpipe_spec::{IfName, OvsDatapath, escape_and_truncate, has_ovs_prefix};
+use netpipe_spec::{IfName, OvsDatapath, escape_and_truncate, name_starts_with_ovs};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -76,8 +76,8 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
         let owners = bridge.ports_except_local().map(|port| {
             // A system port's row can outlive its link, for example after a container's veth has
             // gone.
-            let is_link_missing =
-                port.is_system_port() && !links_by_name.contains_key(port.name.as_str());
+            let is_link_missing = port.has_only_host_link_interfaces()
+                && !links_by_name.contains_key(port.name.as_str());
             (OvsPortOwner::from_port(port), is_link_missing)
         });
         OvsBridgeState {
@@ -101,7 +101,7 @@ pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
 
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     // Most links can be ruled out without querying the database, which may hang.
-    if link.is_some_and(|link| !may_be_internal_port(&link)) {
+    if link.is_some_and(|link| !is_openvswitch_or_tun_link(&link)) {
         return Ok(false);
     }
 
@@ -124,7 +124,7 @@ pub(super) fn reject_ovs_bridge(ctx: &Context, name: &IfName, remedy: &str) -> R
 pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         Some(_) => exists(ctx, name),
-        None => Ok(has_ovs_prefix(name)),
+        None => Ok(name_starts_with_ovs(name)),
     }
 }
 
@@ -315,7 +315,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     // `owners` has one entry for each port of `ports_except_local`, in the same order.
     let ports = ovs_state.bridge.ports_except_local();
     for (port, (owner, _is_link_missing)) in ports.zip(&ovs_state.owners) {
-        reject_port_that_blocks_removal(port, owner)?;
+        reject_port_preventing_bridge_deletion(port, owner)?;
     }
 
     let mut steps = super::host_paths::guard_steps(ctx, vec![step])?;
@@ -330,7 +330,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Builds the refusal to remove another program's bridge. It offers `command`, which does `removal`, only if the host
 /// can do without the bridge.
 pub(super) fn foreign_bridge_error(ctx: &Context, removal: Step, command: &ShellCommand) -> Error {
-    let hint = match super::host_paths::check_steps(ctx, &[removal]) {
+    let hint = match super::host_paths::reject_steps_that_cut_host_off(ctx, &[removal]) {
         Ok(()) => format!("remove it yourself: {command}"),
         Err(error) => format!("keep it: {error}"),
     };
@@ -338,7 +338,10 @@ pub(super) fn foreign_bridge_error(ctx: &Context, removal: Step, command: &Shell
 }
 
 /// Fails if the port is an attachment's, or would be deleted together with its bridge.
-fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
+fn reject_port_preventing_bridge_deletion(
+    port: &ovsdb::OvsPortRow,
+    owner: &OvsPortOwner,
+) -> Result<()> {
     let port_name = escape_and_truncate(&port.name);
     // The caller has found no attachment in this netpipe's records, so an attachment's port is
     // taken to belong to a netpipe that runs with another `--state-dir`.
@@ -349,7 +352,7 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
         .with_hint("detach them with that --state-dir"));
     }
     // A system port, such as a NIC, outlives the bridge.
-    if port.is_system_port() {
+    if port.has_only_host_link_interfaces() {
         return Ok(());
     }
 

@@ -17,7 +17,7 @@ use netpipe_base::{Error, Result, ResultExt as _, command, file};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::{AttachPoint, RequestedBridge};
-use netpipe_lookup::ovs::{OvsBridge, may_be_internal_port};
+use netpipe_lookup::ovs::{OvsBridge, is_openvswitch_or_tun_link};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
@@ -28,7 +28,7 @@ use netpipe_spec::{IfName, LinkArg};
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb;
 use vlan_links::VlanOnLink;
-pub use vlan_links::{find_outer_vlan_name, find_wait_for_vlans};
+pub use vlan_links::{find_missing_or_down_foreign_vlan_link, find_outer_vlan_name};
 
 /// The content of the note of a bridge that an engine has requested. Other notes are empty.
 const ENGINE_NOTE: &[u8] = b"engine\n";
@@ -41,12 +41,12 @@ enum LinkOwner {
 
 /// A foreign link without which a recorded object cannot work.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AwaitedLink {
+pub enum UnavailableForeignLink {
     Missing(IfName),
     Down(IfName),
 }
 
-impl fmt::Display for AwaitedLink {
+impl fmt::Display for UnavailableForeignLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, state) = match self {
             Self::Missing(name) => (name, "missing"),
@@ -56,7 +56,7 @@ impl fmt::Display for AwaitedLink {
     }
 }
 
-impl AwaitedLink {
+impl UnavailableForeignLink {
     pub fn hint(&self) -> String {
         match self {
             Self::Missing(name) => format!(
@@ -91,21 +91,27 @@ pub fn is_foreign(ctx: &Context, link: &Link) -> Result<bool> {
 
     let store = Some(ctx.store_id()?);
     let marks = [auto_bridge_owner_mark(store), auto_vlan_owner_mark(store)];
-    let is_being_created = |mark: &String| link.is_unmarked_in_creation_group(Some(mark));
+    let is_being_created = |mark: &String| link.is_own_link_still_lacking_alias(Some(mark));
     Ok(!marks.iter().any(is_being_created))
 }
 
 /// Returns the wait for the link `name`, which is missing and has a user, if it was foreign.
-pub fn find_wait_for_missing(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
-    Ok(has_note(ctx, name)?.then(|| AwaitedLink::Missing(name.clone())))
+pub fn find_awaited_link_if_saved_as_foreign(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
+    Ok(is_link_saved_as_foreign(ctx, name)?.then(|| UnavailableForeignLink::Missing(name.clone())))
 }
 
 /// Returns the wait for a Linux bridge or VLAN link, if it is foreign and down.
-pub fn find_wait_for_existing(ctx: &Context, link: &Link) -> Result<Option<AwaitedLink>> {
+pub fn find_awaited_link_if_foreign_and_down(
+    ctx: &Context,
+    link: &Link,
+) -> Result<Option<UnavailableForeignLink>> {
     if link.up || !was_created_by_others(ctx, link)? {
         return Ok(None);
     }
-    Ok(Some(AwaitedLink::Down(link.name.parse()?)))
+    Ok(Some(UnavailableForeignLink::Down(link.name.parse()?)))
 }
 
 /// Like [`is_foreign`], but also right for a bridge from `bridge add`. A repair marks that even if a
@@ -115,12 +121,12 @@ fn was_created_by_others(ctx: &Context, link: &Link) -> Result<bool> {
         return is_foreign(ctx, link);
     };
     if link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
-        return has_note(ctx, &name);
+        return is_link_saved_as_foreign(ctx, &name);
     }
     if !is_foreign(ctx, link)? {
         return Ok(false);
     }
-    if link.alias.is_some() || has_note(ctx, &name)? {
+    if link.alias.is_some() || is_link_saved_as_foreign(ctx, &name)? {
         return Ok(true);
     }
     let recorded_mac = find_recorded_options(ctx, &name)?.and_then(|config| config.mac);
@@ -129,35 +135,44 @@ fn was_created_by_others(ctx: &Context, link: &Link) -> Result<bool> {
 
 /// Returns the wait for the bridge `name`, which has a user. Open vSwitch forwards whether or not
 /// its bridge's link is up.
-pub fn find_wait_for_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+pub fn find_missing_or_down_foreign_bridge(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
-        None => find_wait_for_missing(ctx, name),
-        Some(link) if link.is_bridge() => find_wait_for_existing(ctx, &link),
+        None => find_awaited_link_if_saved_as_foreign(ctx, name),
+        Some(link) if link.is_bridge() => find_awaited_link_if_foreign_and_down(ctx, &link),
         Some(_) => Ok(None),
     }
 }
 
 /// Returns the wait for a bridge from `bridge add` that a network manager has since taken over.
-pub fn find_wait_for_recorded_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
-    let awaited = find_wait_for_bridge(ctx, name)?;
+pub fn find_unavailable_bridge_taken_by_manager(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
+    let awaited = find_missing_or_down_foreign_bridge(ctx, name)?;
     if awaited.is_none() || find_recorded_options(ctx, name)?.is_none() {
         return Ok(None);
     }
     // An unmarked bridge that a repair would not adopt is a clash of names, which no wait ends.
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     let is_clash = link.is_some_and(|link| !links::has_owner_mark(&link))
-        && !bridge_record::bridge_has_nic_addresses(ctx, name)?;
+        && !bridge_record::bridge_has_taken_over_nic_addresses(ctx, name)?;
     Ok(awaited.filter(|_| !is_clash))
 }
 
 /// Returns the wait for the bridge of a NIC port. A NIC whose addresses are gone with the bridge
 /// gets them back instead, unless a network manager has taken that bridge over.
-pub fn find_wait_for_port(ctx: &Context, port: &NicPortRecord) -> Result<Option<AwaitedLink>> {
+pub fn find_unavailable_foreign_bridge_of_port(
+    ctx: &Context,
+    port: &NicPortRecord,
+) -> Result<Option<UnavailableForeignLink>> {
     if port.moved.is_some() {
-        return find_wait_for_recorded_bridge(ctx, &port.bridge);
+        return find_unavailable_bridge_taken_by_manager(ctx, &port.bridge);
     }
-    let awaited = find_wait_for_bridge(ctx, &port.bridge)?;
-    Ok(awaited.filter(|awaited| matches!(awaited, AwaitedLink::Missing(_))))
+    let awaited = find_missing_or_down_foreign_bridge(ctx, &port.bridge)?;
+    Ok(awaited.filter(|awaited| matches!(awaited, UnavailableForeignLink::Missing(_))))
 }
 
 fn find_recorded_options(ctx: &Context, name: &IfName) -> Result<Option<RecordedBridgeConfig>> {
@@ -165,40 +180,50 @@ fn find_recorded_options(ctx: &Context, name: &IfName) -> Result<Option<Recorded
 }
 
 /// Makes the bridge netpipe's, until somebody else creates it again.
-pub(super) fn note_own_bridge(ctx: &Context, name: &IfName) {
-    note_owner(ctx, name, LinkOwner::Netpipe);
+pub(super) fn save_bridge_as_owned_by_netpipe(ctx: &Context, name: &IfName) {
+    save_link_owner_unless_read_only(ctx, name, LinkOwner::Netpipe);
 }
 
 /// Fails if the missing link `name` is still awaited. Otherwise the name is free for netpipe.
-pub fn check_may_create(ctx: &Context, name: &IfName) -> Result<()> {
-    match find_wait_or_free_name(ctx, name)? {
+pub fn claim_link_name_unless_foreign_awaited(ctx: &Context, name: &IfName) -> Result<()> {
+    match find_awaited_link_or_release_its_name(ctx, name)? {
         Some(awaited) => Err(awaited.to_error()),
         None => Ok(()),
     }
 }
 
-fn find_wait_or_free_name(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+fn find_awaited_link_or_release_its_name(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
     // An engine's configuration names the link even while none of its containers has a record.
-    if let Some(awaited) = find_wait_for_missing(ctx, name)?
+    if let Some(awaited) = find_awaited_link_if_saved_as_foreign(ctx, name)?
         && (ctx.origin.is_from_engine()
-            || is_noted_by_engine(ctx, name)?
-            || ctx.registry()?.link_is_used(name)?
-            || list_links_of_host_objects(ctx)?.contains(name)
-            || vlan_links::is_outer_link_in_use(ctx, name)?)
+            || was_saved_as_foreign_for_container_engine(ctx, name)?
+            || ctx.registry()?.is_link_used_by_attachment(name)?
+            || list_links_in_non_attachment_records(ctx)?.contains(name)
+            || vlan_links::is_outer_qinq_link_used_by_attachment(ctx, name)?)
     {
         return Ok(Some(awaited));
     }
-    note_owner(ctx, name, LinkOwner::Netpipe);
+    save_link_owner_unless_read_only(ctx, name, LinkOwner::Netpipe);
     Ok(None)
 }
 
 /// Notes who owns the links of `attach_point`. Fails if using it would create an awaited link.
-pub fn admit_attach_point(ctx: &Context, attach_point: &AttachPoint) -> Result<()> {
+pub fn save_link_owners_or_reject_if_awaited(
+    ctx: &Context,
+    attach_point: &AttachPoint,
+) -> Result<()> {
     match attach_point {
-        AttachPoint::Bridge(RequestedBridge::Missing(name)) => check_may_create(ctx, name),
-        AttachPoint::Bridge(RequestedBridge::Existing(link)) => note_link(ctx, link),
-        AttachPoint::Ovs(bridge) => admit_ovs_bridge(ctx, bridge),
-        AttachPoint::OnNic(nic) => vlan_links::admit_vlans(ctx, nic),
+        AttachPoint::Bridge(RequestedBridge::Missing(name)) => {
+            claim_link_name_unless_foreign_awaited(ctx, name)
+        }
+        AttachPoint::Bridge(RequestedBridge::Existing(link)) => {
+            detect_and_save_link_owner(ctx, link)
+        }
+        AttachPoint::Ovs(bridge) => save_ovs_bridge_owner_or_reject_awaited(ctx, bridge),
+        AttachPoint::OnNic(nic) => vlan_links::save_vlan_link_owners_or_reject_awaited(ctx, nic),
         AttachPoint::Nic(..)
         | AttachPoint::Router(_)
         | AttachPoint::Nothing
@@ -206,56 +231,60 @@ pub fn admit_attach_point(ctx: &Context, attach_point: &AttachPoint) -> Result<(
     }
 }
 
-pub fn admit_ovs_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<()> {
+pub fn save_ovs_bridge_owner_or_reject_awaited(ctx: &Context, bridge: &OvsBridge) -> Result<()> {
     let Some(row) = &bridge.row else {
-        return check_may_create(ctx, &bridge.name);
+        return claim_link_name_unless_foreign_awaited(ctx, &bridge.name);
     };
-    note_owner(ctx, &bridge.name, owner_of_ovs_bridge(row));
+    save_link_owner_unless_read_only(ctx, &bridge.name, owner_of_ovs_bridge(row));
     Ok(())
 }
 
 /// Notes who owns the bridge `name`, which is about to get a user. Returns the wait if it is missing
 /// and must not be created.
-pub fn note_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+pub fn save_bridge_owner_or_return_awaited(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<UnavailableForeignLink>> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
-        Some(link) => note_link(ctx, &link).map(|()| None),
-        None => find_wait_or_free_name(ctx, name),
+        Some(link) => detect_and_save_link_owner(ctx, &link).map(|()| None),
+        None => find_awaited_link_or_release_its_name(ctx, name),
     }
 }
 
-/// Like [`note_bridge`], but fails instead of returning the wait.
-pub fn admit_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    note_bridge(ctx, name)?.map_or(Ok(()), |awaited| Err(awaited.to_error()))
+/// Like [`save_bridge_owner_or_return_awaited`], but fails instead of returning the wait.
+pub fn save_bridge_owner_or_reject_awaited(ctx: &Context, name: &IfName) -> Result<()> {
+    save_bridge_owner_or_return_awaited(ctx, name)?
+        .map_or(Ok(()), |awaited| Err(awaited.to_error()))
 }
 
-pub fn note_link(ctx: &Context, link: &Link) -> Result<()> {
+pub fn detect_and_save_link_owner(ctx: &Context, link: &Link) -> Result<()> {
     if let (Ok(name), Some(owner)) = (link.name.parse(), read_owner(ctx, link)?) {
-        note_owner(ctx, &name, owner);
+        save_link_owner_unless_read_only(ctx, &name, owner);
     }
     Ok(())
 }
 
 /// Notes who owns the bridge that an engine's new network names, if there is one.
-pub fn note_existing_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+pub fn save_bridge_owner_if_it_exists(ctx: &Context, name: &IfName) -> Result<()> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
-        Some(link) if link.vlan.is_none() => note_link(ctx, &link),
+        Some(link) if link.vlan.is_none() => detect_and_save_link_owner(ctx, &link),
         _ => Ok(()),
     }
 }
 
 /// Notes the owners of all links in use. This covers the records of releases up to 0.6.0, of a
 /// backup, and of other hosts' networks.
-pub fn note_links_in_use(ctx: &Context) -> Result<()> {
+pub fn save_owners_of_links_in_use(ctx: &Context) -> Result<()> {
     let host_links = links::list(&mut ctx.open_host_netlink()?)?;
     let candidates: Vec<_> = host_links
         .iter()
-        .filter(|link| link.is_bridge() || link.vlan.is_some() || may_be_internal_port(link))
+        .filter(|link| link.is_bridge() || link.vlan.is_some() || is_openvswitch_or_tun_link(link))
         .collect();
     if candidates.is_empty() {
         return Ok(());
     }
 
-    let unindexed_links = list_links_of_host_objects(ctx)?;
+    let unindexed_links = list_links_in_non_attachment_records(ctx)?;
     let mut outer_vlans = Vec::new();
     if candidates.iter().any(|link| link.vlan.is_some()) {
         outer_vlans = vlan_links::list_outer_vlans(ctx)?;
@@ -268,16 +297,16 @@ pub fn note_links_in_use(ctx: &Context) -> Result<()> {
         let vlan = VlanOnLink::from_link(link, &links_by_index);
         let is_used = unindexed_links.contains(&name)
             || vlan.as_ref().is_some_and(|vlan| outer_vlans.contains(vlan))
-            || ctx.registry()?.link_is_used(&name)?;
+            || ctx.registry()?.is_link_used_by_attachment(&name)?;
         if is_used && let Some(owner) = read_owner(ctx, link)? {
-            write_note_or_warn(ctx, &name, owner, vlan.as_ref());
+            save_link_owner_or_warn(ctx, &name, owner, vlan.as_ref());
         }
     }
     Ok(())
 }
 
 /// Forgets the foreign links that are missing and have no user, except bridges that an engine has used.
-pub fn forget_unused_links(ctx: &Context) -> Result<()> {
+pub fn delete_owner_files_of_unused_missing_links(ctx: &Context) -> Result<()> {
     let directory = note_dir(ctx);
     let entries = file::none_if_not_found(fs::read_dir(&directory));
     let entries = entries.or_file_error("read", &directory)?;
@@ -286,13 +315,13 @@ pub fn forget_unused_links(ctx: &Context) -> Result<()> {
         if let Ok(name) = entry.file_name().to_string_lossy().parse()
             && links::find(&mut ctx.open_host_netlink()?, &name)?.is_none()
         {
-            find_wait_or_free_name(ctx, &name)?;
+            find_awaited_link_or_release_its_name(ctx, &name)?;
         }
     }
 
     // A VLAN's symbolic link goes with the note that it leads to.
     for path in entries.iter().map(fs::DirEntry::path) {
-        if may_write_notes(ctx) && path.is_symlink() && !path.exists() {
+        if may_write_state_files(ctx) && path.is_symlink() && !path.exists() {
             file::remove_if_exists(&path)?;
         }
     }
@@ -301,7 +330,11 @@ pub fn forget_unused_links(ctx: &Context) -> Result<()> {
 
 /// Sets down those of netpipe's `ports` that have lost their `bridge`, because the frames of a
 /// link outside any bridge go to the host itself. The repair sets them up again.
-pub fn set_loose_ports_down(ctx: &Context, bridge: &IfName, ports: &[IfName]) -> Result<()> {
+pub fn set_ports_of_vanished_bridge_down(
+    ctx: &Context,
+    bridge: &IfName,
+    ports: &[IfName],
+) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
     let mut netlink = ctx.open_host_netlink()?;
     if links::find(&mut netlink, bridge)?.is_some() {
@@ -329,7 +362,7 @@ fn read_owner(ctx: &Context, link: &Link) -> Result<Option<LinkOwner>> {
             LinkOwner::Netpipe
         }));
     }
-    if !may_be_internal_port(link) || !ctx.has_ovs() {
+    if !is_openvswitch_or_tun_link(link) || !ctx.has_ovs() {
         return Ok(None);
     }
 
@@ -345,7 +378,7 @@ fn owner_of_ovs_bridge(row: &ovsdb::OvsBridgeRow) -> LinkOwner {
 }
 
 /// Lists the links that this host's records name, apart from those of attachments.
-fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
+fn list_links_in_non_attachment_records(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let registry = ctx.registry()?;
     let mut names = BTreeSet::new();
 
@@ -353,9 +386,9 @@ fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
         registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let bridges = bridges.into_iter().flatten();
     names.extend(bridges.filter_map(|bridge| bridge.config.map(|_| bridge.name)));
-    let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
+    let tunnels = registry.list_tunnels_with_decode_errors()?.into_iter().flatten();
     names.extend(tunnels.filter_map(|tunnel| tunnel.bridge));
-    let networks = registry.readable_networks()?.into_iter();
+    let networks = registry.list_decodable_networks()?.into_iter();
     names.extend(networks.filter_map(|(_, spec)| spec.bridge));
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     names.extend(ports.into_iter().flatten().map(|port| port.bridge));
@@ -369,12 +402,12 @@ fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
     Ok(names)
 }
 
-fn has_note(ctx: &Context, name: &IfName) -> Result<bool> {
+fn is_link_saved_as_foreign(ctx: &Context, name: &IfName) -> Result<bool> {
     let path = note_dir(ctx).join(name.as_str());
     path.try_exists().or_file_error("read", &path)
 }
 
-fn is_noted_by_engine(ctx: &Context, name: &IfName) -> Result<bool> {
+fn was_saved_as_foreign_for_container_engine(ctx: &Context, name: &IfName) -> Result<bool> {
     let path = note_dir(ctx).join(name.as_str());
     let content = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
     Ok(content.is_some_and(|content| content == ENGINE_NOTE))
@@ -385,21 +418,27 @@ fn note_dir(ctx: &Context) -> PathBuf {
 }
 
 /// False in a dry run or a comparison.
-pub(super) fn may_write_notes(ctx: &Context) -> bool {
+pub(super) fn may_write_state_files(ctx: &Context) -> bool {
     !ctx.records.purpose().is_read_only() && !netpipe_exec::dry_run::is_enabled()
 }
 
-fn note_owner(ctx: &Context, name: &IfName, owner: LinkOwner) {
-    if may_write_notes(ctx) {
-        write_note_or_warn(ctx, name, owner, None);
+fn save_link_owner_unless_read_only(ctx: &Context, name: &IfName, owner: LinkOwner) {
+    if may_write_state_files(ctx) {
+        save_link_owner_or_warn(ctx, name, owner, None);
     }
 }
 
 /// A full disk must not keep a container from its link.
-fn write_note_or_warn(ctx: &Context, name: &IfName, owner: LinkOwner, vlan: Option<&VlanOnLink>) {
+fn save_link_owner_or_warn(
+    ctx: &Context,
+    name: &IfName,
+    owner: LinkOwner,
+    vlan: Option<&VlanOnLink>,
+) {
     // An engine's note lasts until `bridge add`, which a VLAN link does not have.
     let content = if ctx.origin.is_from_engine() && vlan.is_none() { ENGINE_NOTE } else { &[] };
-    let mut result = write_note(ctx, name, owner, content).or_file_error("write", &note_dir(ctx));
+    let mut result = write_or_delete_foreign_link_file(ctx, name, owner, content)
+        .or_file_error("write", &note_dir(ctx));
     if let (Some(vlan), LinkOwner::Foreign) = (vlan, owner) {
         result = result.and_then(|()| vlan.write_last_name(ctx, name));
     }
@@ -408,7 +447,12 @@ fn write_note_or_warn(ctx: &Context, name: &IfName, owner: LinkOwner, vlan: Opti
     }
 }
 
-fn write_note(ctx: &Context, name: &IfName, owner: LinkOwner, content: &[u8]) -> io::Result<()> {
+fn write_or_delete_foreign_link_file(
+    ctx: &Context,
+    name: &IfName,
+    owner: LinkOwner,
+    content: &[u8],
+) -> io::Result<()> {
     let directory = note_dir(ctx);
     let path = directory.join(name.as_str());
     match (owner, fs::metadata(&path).ok()) {

@@ -80,7 +80,12 @@ pub(crate) fn plan_port_vlan_changes<'a>(
 
         let before = vlans_by_index.remove(&link.index).unwrap_or_default();
         let edits_to_revert = outdated(&port);
-        let desired = replace_edits(before.clone(), edits_to_revert, recorded_edits, default_pvid);
+        let desired = compute_vlans_with_edits_replaced(
+            before.clone(),
+            edits_to_revert,
+            recorded_edits,
+            default_pvid,
+        );
         if desired != before {
             steps.push(Step::Vlan(VlanStep::SetPortVlans {
                 port,
@@ -92,7 +97,7 @@ pub(crate) fn plan_port_vlan_changes<'a>(
     }
 
     if needs_filtering && bridge.is_owned_by_netpipe() {
-        let filtering_steps = plan_filtering_or_warn(
+        let filtering_steps = plan_enabling_vlan_filtering_or_warn(
             ctx,
             netlink,
             &record.name,
@@ -105,24 +110,24 @@ pub(crate) fn plan_port_vlan_changes<'a>(
     Ok(steps)
 }
 
-fn replace_edits(
+fn compute_vlans_with_edits_replaced(
     mut vlans: PortVlans,
     old_edits: Option<&VlanEdits>,
     new_edits: Option<&VlanEdits>,
     default_pvid: Option<VlanId>,
 ) -> PortVlans {
     if let Some(edits) = old_edits {
-        vlans = edits.reverted_from(vlans, default_pvid);
+        vlans = edits.port_vlans_with_edits_reverted(vlans, default_pvid);
     }
     if let Some(edits) = new_edits {
-        vlans = edits.applied_to(vlans, default_pvid);
+        vlans = edits.port_vlans_with_edits_applied(vlans, default_pvid);
     }
     vlans
 }
 
 /// Plans turning VLAN filtering on after `vlan_steps`. If that would cut off the host or one of
 /// `ports_without_record`, only warns: failing would keep users from fixing the ports one by one with `vlan add`.
-fn plan_filtering_or_warn(
+fn plan_enabling_vlan_filtering_or_warn(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     name: &IfName,

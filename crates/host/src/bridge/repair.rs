@@ -40,7 +40,7 @@ struct BridgeRepairPlan {
 
 /// Finishes a killed change of a recorded bridge, and recreates the bridge or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    let _link_changes_lock = ctx.lock_link_changes()?;
+    let _link_changes_lock = ctx.lock_bridge_and_tunnel_changes()?;
     // A killed change, such as `bridge add --exact`, is finished first, because the record already
     // has its new options.
     let resumed_change = change_steps::resume_interrupted_change(ctx, name)?;
@@ -64,11 +64,11 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
 
     // Note a network manager's bridge before the repair marks it.
     if record.config.is_some() {
-        ownership::admit_bridge(ctx, name)?;
+        ownership::save_bridge_owner_or_reject_awaited(ctx, name)?;
     }
 
     let mut repair_plan = plan_repair(ctx, &record)?;
-    repair_plan.skip_addresses_in_use(ctx, name)?;
+    repair_plan.drop_steps_adding_ips_used_by_others(ctx, name)?;
 
     // Stamp the record with this boot, so that later repairs no longer act as if the host had just
     // rebooted.
@@ -80,7 +80,7 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     })?;
     bridge::run_steps_and_restore_port_vlans(ctx, name, &repair_plan.steps, LoopCheck::Skip)?;
     if repair_plan.leaves_filtering_off {
-        super::host_paths::suspend_vlan_ports(ctx, &mut ctx.open_host_netlink()?, name)?;
+        super::host_paths::set_own_vlan_ports_down(ctx, &mut ctx.open_host_netlink()?, name)?;
     }
     drop(lock);
 
@@ -88,7 +88,7 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     // The record of a Compose service that created the bridge has the bridge's interface index, and
     // a recreated bridge has a new one.
     if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
-        bridge_record::point_compose_claims_at_new_link(ctx, name)?;
+        bridge_record::update_bridge_ifindex_in_compose_records(ctx, name)?;
     }
 
     repair_plan.reject_unrepairable()
@@ -182,7 +182,7 @@ pub fn plan_linux_recreation_if_missing(
 
 fn find_record_to_recreate(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some()
-        || ownership::find_wait_for_missing(ctx, name)?.is_some()
+        || ownership::find_awaited_link_if_saved_as_foreign(ctx, name)?.is_some()
     {
         return Ok(None);
     }
@@ -198,7 +198,7 @@ pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     // The command that is changing the bridge may still be running. Wait for its lock, then read
     // the record again.
     if change_steps::is_change_in_progress(record)
-        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
+        && let Ok(_link_changes_lock) = ctx.lock_bridge_and_tunnel_changes()
     {
         return match bridge_record::find(ctx, &record.name)? {
             Some(current_record) => describe_drift(ctx, &current_record),
@@ -245,7 +245,7 @@ pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 impl BridgeRepairPlan {
     /// Drops the steps that add addresses which someone else now uses. The rest of the bridge is
     /// still restored.
-    fn skip_addresses_in_use(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
+    fn drop_steps_adding_ips_used_by_others(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
         let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, name);
         let future_ports = &[];
         let check_free = |ips: &[IpAddr]| {
@@ -289,10 +289,13 @@ impl BridgeRepairPlan {
             return Ok(());
         }
 
-        super::host_paths::host_vlans::insert_before_filtering(ctx, &mut self.steps)?;
+        super::host_paths::host_vlans::insert_host_vlan_steps_before_filtering(
+            ctx,
+            &mut self.steps,
+        )?;
         // The recorded VLANs are restored too, and may be what lets the host's frames pass.
         let steps = [plan_recorded_vlans(ctx, record)?, self.steps.clone()].concat();
-        match super::host_paths::guard_repair_steps(ctx, steps) {
+        match super::host_paths::make_repair_steps_keep_host_online(ctx, steps) {
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.steps.retain(|step| !starts_filtering(step));
                 self.leaves_filtering_off = true;
@@ -417,7 +420,7 @@ fn find_restorable_ports(
                 problems.push(format!("`{port}` is a port of another device"));
             }
             Some(link) if link.master.is_none() => {
-                match check_port_can_join(ctx, name, port, config) {
+                match reject_rejoining_port_now_used_by_host(ctx, name, port, config) {
                     Ok(()) => ports.push(port.clone()),
                     Err(error) => problems.push(format!("`{port}` stays outside: {error}")),
                 }
@@ -429,7 +432,7 @@ fn find_restorable_ports(
 }
 
 /// Fails if the host has come to use a link that has left its bridge.
-fn check_port_can_join(
+fn reject_rejoining_port_now_used_by_host(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -443,8 +446,8 @@ fn check_port_can_join(
     }
     crate::nic_users::reject_userspace_ovs_port(ctx, port)?;
     let old_master = None;
-    let step = Step::new_set_master(port, Some(bridge), old_master);
-    super::host_paths::guard_repair_steps(ctx, vec![step]).map(drop)
+    let step = Step::build_master_change_step(port, Some(bridge), old_master);
+    super::host_paths::make_repair_steps_keep_host_online(ctx, vec![step]).map(drop)
 }
 
 fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
@@ -468,7 +471,7 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     // `bridge add` would reject an existing bridge whose settings differ, so those get their own
     // steps first.
     let mut steps = Vec::new();
-    steps.extend(plan_and_simulate_adoption(ctx, &desired.name, &mut existing.link)?);
+    steps.extend(plan_owner_mark_for_unmarked_bridge(ctx, &desired.name, &mut existing.link)?);
     steps.extend(plan_stp_repair(&desired, &existing.link));
     steps.extend(plan_mtu_repair(ctx, &desired, &existing.link)?);
     steps.extend(plan_mac_repair(ctx, &desired, &existing.link)?);
@@ -476,7 +479,7 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     // Hide the ports, so that enabling VLAN filtering is not rejected for cutting off a port.
     // Recorded filtering keeps networks apart, so only the host's own frames can prevent it.
     existing.ports.clear();
-    let remaining = without_repaired_settings(desired, &existing.link);
+    let remaining = strip_separately_repaired_settings(desired, &existing.link);
     // If the bridge is not netpipe's, `plan_linux_bridge_add` fails, so the steps planned above
     // never run on someone else's bridge.
     steps.extend(plan_linux_bridge_add(ctx, Some(&existing), &remaining)?);
@@ -488,17 +491,21 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
 ///
 /// The host's network manager creates such a bridge if it runs before netpipe. `link` is updated to
 /// match, so that later planning sees the mark.
-fn plan_and_simulate_adoption(
+fn plan_owner_mark_for_unmarked_bridge(
     ctx: &Context,
     name: &IfName,
     link: &mut Link,
 ) -> Result<Option<Step>> {
-    if link.alias.is_some() || !port::bridge_has_nic_addresses(ctx, name)? {
+    if link.alias.is_some() || !port::bridge_has_taken_over_nic_addresses(ctx, name)? {
         return Ok(None);
     }
 
     link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
-    Ok(Some(Step::new_set_owner_mark(NetnsSide::Host, name, PERMANENT_BRIDGE_OWNER_MARK.into())))
+    Ok(Some(Step::build_owner_alias_step(
+        NetnsSide::Host,
+        name,
+        PERMANENT_BRIDGE_OWNER_MARK.into(),
+    )))
 }
 
 /// Plans turning STP back on if the record has it. A repair never turns STP off.
@@ -513,7 +520,7 @@ fn plan_mtu_repair(
 ) -> Result<Option<Step>> {
     Ok(match compute_expected_mtu(ctx, desired)? {
         Some(mtu) if mtu != link.mtu => {
-            Some(Step::new_set_mtu(NetnsSide::Host, &desired.name, mtu, link.mtu))
+            Some(Step::build_set_mtu_step(NetnsSide::Host, &desired.name, mtu, link.mtu))
         }
         _ => None,
     })
@@ -541,7 +548,7 @@ fn plan_mac_repair(
     // A bridge that has taken over a NIC's addresses has that NIC's MAC on purpose.
     if let Some(current_mac) = link.mac
         && current_mac != expected_mac
-        && !port::bridge_has_nic_addresses(ctx, name)?
+        && !port::bridge_has_taken_over_nic_addresses(ctx, name)?
     {
         let name = name.clone();
         return Ok(Some(Step::Lan(HostIpConfigStep::SetMac {
@@ -555,7 +562,10 @@ fn plan_mac_repair(
 
 /// Removes from the request the settings that have their own repair steps. `plan_linux_bridge_add`
 /// would report them as conflicts.
-fn without_repaired_settings(desired: DesiredBridgeConfig, link: &Link) -> DesiredBridgeConfig {
+fn strip_separately_repaired_settings(
+    desired: DesiredBridgeConfig,
+    link: &Link,
+) -> DesiredBridgeConfig {
     // A bridge without an owner mark is recognised as netpipe's by its MAC, so the request must
     // keep that.
     let is_recognised_by_mac = link.alias.is_none();
@@ -575,11 +585,11 @@ fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<
         return Ok(None);
     };
     let name = &desired.name;
-    if port::bridge_has_nic_addresses(ctx, name)? {
+    if port::bridge_has_taken_over_nic_addresses(ctx, name)? {
         return Ok(None);
     }
 
-    let tunnels = ctx.registry()?.shared_tunnels()?;
+    let tunnels = ctx.registry()?.cached_tunnel_records()?;
     Ok(tunnels
         .iter()
         .filter(|tunnel| tunnel.bridge.as_ref() == Some(name))

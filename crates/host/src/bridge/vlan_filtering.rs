@@ -5,7 +5,7 @@
 //! foreign bridge the user must pass `--vlan-filtering`, and the attachment's record then notes
 //! that filtering is netpipe's doing, so that the last detach turns it off.
 
-use super::host_paths::added_vlans::{self, AddedVlans};
+use super::host_paths::added_vlans::{self, VlansAutoAddedForHost};
 use super::{bridge_record, host_paths, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
@@ -48,7 +48,7 @@ pub fn plan_enable(
         let memberships = list_vlan_memberships(netlink)?;
         check_no_port_cut_off(link, ports, &memberships)?;
     }
-    steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+    steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(name)));
     Ok(steps)
 }
 
@@ -130,31 +130,33 @@ pub fn check_can_enable(
     attach_point: &AttachPoint,
     has_filtering_option: bool,
 ) -> Result<()> {
-    check_can_enable_with(
+    check_can_enable_using_given_host_check(
         netlink,
         attach_point,
         has_filtering_option,
-        host_paths::check_filtering_with_host_vlans,
+        host_paths::check_vlan_filtering_keeps_host_online,
     )
 }
 
 /// Works like [`check_can_enable`], for the repair of an attachment. If filtering would cut the
 /// host off, sets the ports in the bridge's VLANs down.
-pub fn check_can_restore(
+pub fn check_filtering_repair_or_set_ports_down(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    check_can_enable_with(
+    check_can_enable_using_given_host_check(
         netlink,
         attach_point,
         record.enabled_vlan_filtering,
-        |netlink, bridge| host_paths::check_filtering_repair(ctx, netlink, bridge),
+        |netlink, bridge| {
+            host_paths::set_ports_down_if_filtering_cuts_host_off(ctx, netlink, bridge)
+        },
     )
 }
 
-fn check_can_enable_with(
+fn check_can_enable_using_given_host_check(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
     has_filtering_option: bool,
@@ -268,14 +270,15 @@ pub fn plan_disable_after_detach(
         return Ok(Vec::new());
     };
     let mut memberships = list_vlan_memberships(netlink)?;
-    let removals = AddedVlans::read_unrecorded(ctx, &bridge)?.plan_removal(&mut memberships)?;
+    let removals = VlansAutoAddedForHost::read_auto_added_vlans_not_in_record(ctx, &bridge)?
+        .plan_removal(&mut memberships)?;
     // Whoever added the host's own VLANs, they pass without filtering too.
     let host_vlans = host_paths::list_uplinked_host_vlans(netlink, &bridge.name)?;
     if has_non_default_vlans(memberships, &bridge, detached, &host_vlans) {
         return Ok(Vec::new());
     }
 
-    let mut steps = vec![disable_filtering_step(name)];
+    let mut steps = vec![build_vlan_filtering_off_step(name)];
     steps.extend(removals);
     Ok(steps)
 }
@@ -306,7 +309,7 @@ fn other_attachment_may_need_filtering(
     Ok(find_replacing_or_replaced_record(record, &attachments.records).is_some_and(needs_filtering))
 }
 
-fn disable_filtering_step(bridge: &IfName) -> Step {
+fn build_vlan_filtering_off_step(bridge: &IfName) -> Step {
     Step::Vlan(VlanStep::SetFiltering { bridge: bridge.clone(), on: false, before: true })
 }
 
@@ -334,7 +337,7 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
     };
 
     let is_needed = is_filtering_used(ctx, netlink, name, &bridge)?;
-    Ok((!is_needed).then(|| disable_filtering_step(name)))
+    Ok((!is_needed).then(|| build_vlan_filtering_off_step(name)))
 }
 
 fn is_filtering_used(

@@ -140,18 +140,18 @@ impl ForwardingPlanner<'_> {
         // default routes for the moment. Then flip the global sysctl, and put both settings back.
         let mut steps = Vec::new();
         for key in &accept_ra_keys {
-            steps.push(set_host_sysctl_step(key, ACCEPT_RA_ALWAYS, ON));
+            steps.push(build_host_sysctl_step(key, ACCEPT_RA_ALWAYS, ON));
         }
-        steps.push(set_host_sysctl_step(global_ipv6_sysctl_key(), ON, OFF));
+        steps.push(build_host_sysctl_step(global_ipv6_sysctl_key(), ON, OFF));
         for name in host_mode_links {
             // Turn the interface's `forwarding` off again. An undo must not make the interface a
             // router either.
             let key = link_ipv6_forwarding_sysctl_key(name);
             let value_after_undo = OFF;
-            steps.push(set_host_sysctl_step(&key, OFF, value_after_undo));
+            steps.push(build_host_sysctl_step(&key, OFF, value_after_undo));
         }
         for key in &accept_ra_keys {
-            steps.push(set_host_sysctl_step(key, ON, ACCEPT_RA_ALWAYS));
+            steps.push(build_host_sysctl_step(key, ON, ACCEPT_RA_ALWAYS));
         }
         steps
     }
@@ -174,14 +174,15 @@ impl ForwardingPlanner<'_> {
     ) -> Vec<Step> {
         let saved = route.saved;
         if self.saved_global_sysctl(saved) == SavedGlobalSysctl::TurnedOnByNetpipe {
-            let is_still_needed = !remaining_routes.is_empty() || self.is_needed_by_engine();
+            let is_still_needed =
+                !remaining_routes.is_empty() || self.container_engine_may_need_forwarding();
             if is_still_needed {
                 return Vec::new();
             }
             return self.plan_restore_sysctls(saved);
         }
 
-        if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
+        if !self.do_saved_link_sysctls_still_apply(saved) && self.is_enabled_globally() {
             return Vec::new();
         }
 
@@ -216,7 +217,7 @@ impl ForwardingPlanner<'_> {
     /// Returns whether a Linux bridge that netpipe did not create, such as `docker0` or `podman0`,
     /// has an address of this family that is not link-local. It is then assumed to be the gateway
     /// of a container engine that relies on the global forwarding sysctl.
-    fn is_needed_by_engine(&self) -> bool {
+    fn container_engine_may_need_forwarding(&self) -> bool {
         self.addresses
             .iter()
             .filter(|address| !address.link_scope && address.ip.is_ipv6() == self.ipv6)
@@ -238,7 +239,7 @@ impl ForwardingPlanner<'_> {
         let mut steps = Vec::new();
         for setting in saved {
             if let Some(current) = (self.read_sysctl)(&setting.key) {
-                steps.push(set_host_sysctl_step(&setting.key, &setting.value, &current));
+                steps.push(build_host_sysctl_step(&setting.key, &setting.value, &current));
             }
         }
         steps
@@ -297,7 +298,7 @@ impl ForwardingPlanner<'_> {
         let is_foreign_uplink = |link: &Link| link.name == uplink && !self.is_netpipe_link(link);
         if self.links.iter().any(is_foreign_uplink)
             && self.saved_global_sysctl(&saved) != SavedGlobalSysctl::TurnedOnByNetpipe
-            && self.are_saved_values_current(&saved)
+            && self.do_saved_link_sysctls_still_apply(&saved)
         {
             let key = link_sysctl_key(self.ipv6, uplink);
             if let Some(value) = (self.read_sysctl)(&key) {
@@ -334,7 +335,7 @@ impl ForwardingPlanner<'_> {
     ) -> BTreeSet<&'s str> {
         let RouteForwardingInputs { uplink, saved } = route;
         let includes_foreign_links =
-            !self.is_enabled_globally() && self.are_saved_values_current(saved);
+            !self.is_enabled_globally() && self.do_saved_link_sysctls_still_apply(saved);
 
         let mut names = BTreeSet::from([uplink]);
         for link in self.links {
@@ -359,7 +360,7 @@ impl ForwardingPlanner<'_> {
     /// Plans setting a sysctl. Returns `None` if it already has the value, or does not exist.
     fn plan_sysctl_change(&self, key: &str, value: &str) -> Option<Step> {
         let current = (self.read_sysctl)(key).filter(|current| current != value)?;
-        Some(set_host_sysctl_step(key, value, &current))
+        Some(build_host_sysctl_step(key, value, &current))
     }
 
     fn is_enabled_globally(&self) -> bool {
@@ -401,7 +402,7 @@ impl ForwardingPlanner<'_> {
     /// Returns whether the saved per-link values still apply. Changing the global IPv4 sysctl
     /// overwrites the sysctls of all interfaces, so IPv4 values apply only if the global sysctl is
     /// unchanged since the first route was added.
-    fn are_saved_values_current(&self, saved: &[Sysctl]) -> bool {
+    fn do_saved_link_sysctls_still_apply(&self, saved: &[Sysctl]) -> bool {
         if self.ipv6 {
             return true;
         }
@@ -460,13 +461,14 @@ impl ForwardingPlanner<'_> {
         let before = self
             .saved_link_sysctl(saved, name)
             .or(self.saved_link_sysctl(saved, DEFAULT_CONF_INTERFACE));
-        self.are_saved_values_current(saved) && before.is_some_and(|setting| setting.value != OFF)
+        self.do_saved_link_sysctls_still_apply(saved)
+            && before.is_some_and(|setting| setting.value != OFF)
     }
 }
 
 /// Builds the step that sets a host's sysctl to `value`. An undo writes `before`.
-fn set_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
-    Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, value), before)
+fn build_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
+    Step::build_set_sysctl_step(NetnsSide::Host, Sysctl::new(key, value), before)
 }
 
 fn global_ipv6_sysctl_key() -> &'static str {

@@ -59,7 +59,7 @@ pub fn add_route_to_host_subnet(
 
     if record.firewall {
         crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-            collector.check_routed_subnet(record.dev.as_str(), record.subnet)
+            collector.collect_rules_blocking_routed_subnet(record.dev.as_str(), record.subnet)
         });
     }
     crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
@@ -85,7 +85,9 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcom
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
 
-    if let Some(existing) = load_and_recover(ctx, &mut netlink, request.subnet)? {
+    if let Some(existing) =
+        load_route_record_and_recover_from_crash(ctx, &mut netlink, request.subnet)?
+    {
         check_matches_request(request, &existing)?;
         let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
         run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
@@ -102,7 +104,7 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcom
 
 /// Finishes or undoes an interrupted command for the route. Returns the route's record if it is then
 /// active in this boot.
-fn load_and_recover(
+fn load_route_record_and_recover_from_crash(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     subnet: IpNetwork,
@@ -408,7 +410,7 @@ impl HostLifecycleRecord for DirectRouteRecord {
 }
 
 /// Lists this host's direct routes, with an error in place of each record that cannot be read.
-fn list_record_results(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
+fn list_route_records_with_read_errors(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
     ctx.registry()?.list_records(&keys::direct_routes_prefix(&ctx.host))
 }
 
@@ -434,9 +436,9 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
 }
 
 pub fn list_readable_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
-    Ok(list_record_results(ctx)?.into_iter().flatten().collect())
+    Ok(list_route_records_with_read_errors(ctx)?.into_iter().flatten().collect())
 }
 
 pub fn list_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
-    list_record_results(ctx)?.into_iter().collect()
+    list_route_records_with_read_errors(ctx)?.into_iter().collect()
 }

@@ -75,7 +75,7 @@ pub fn sync_docker_dns_block(
         return Ok(false);
     };
     let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
-    set_block_of_port(netns, port, is_needed)
+    set_docker_dns_block_for_interface(netns, port, is_needed)
 }
 
 /// Unblocks Docker's DNS server after a link's removal, unless another link of the container still
@@ -83,14 +83,18 @@ pub fn sync_docker_dns_block(
 pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
     if let Some(port) = record.tenant_port_name() {
         let is_needed = false;
-        set_block_of_port(netns, port, is_needed)?;
+        set_docker_dns_block_for_interface(netns, port, is_needed)?;
     }
     Ok(())
 }
 
 /// Records whether the link whose outer end is `port` needs Docker's DNS server blocked. The block
 /// lasts while any of the container's links needs it. Returns whether anything changed.
-fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bool> {
+fn set_docker_dns_block_for_interface(
+    netns: &Netns,
+    port: &IfName,
+    is_needed: bool,
+) -> Result<bool> {
     // The port is first taken out of the table, and then put back if it needs the block.
     let ports_to_release = &[port];
     let port_to_block = is_needed.then_some(port);
@@ -123,7 +127,7 @@ pub fn find_docker_dns_block_drift(
         Some(_) => must_block_docker_dns(record, known_network),
         None => must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref()),
     };
-    Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
+    Ok((!table_state.is_reject_table_correct_for_link(port, is_needed)).then_some(is_needed))
 }
 
 /// Applies a recorded change of an attachment's outbound list: prepares the DNS server, calls
@@ -174,8 +178,9 @@ pub fn apply_network_acl_and_dns_block(
     // come from the container's image, merely narrows it.
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| {
-        let own_list = record.own_access_lists().without_image_lists().outbound;
-        record.network.as_ref() == Some(name) && (own_list.is_none() || network.is_tenant_segment())
+        let own_list = record.own_access_lists().without_lists_from_image_labels().outbound;
+        record.network.as_ref() == Some(name)
+            && (own_list.is_none() || network.is_tenant_layer2_network())
     });
     sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
@@ -206,7 +211,7 @@ fn preallow_resolved_ips_of_acl_domains(
 
     let request =
         DnsControlRequest::Prepare { tenant: tenant.clone(), clients, list: list.clone() };
-    agent::call_dns_server(&ctx.state_dir, &request);
+    agent::call_dns_control_socket(&ctx.state_dir, &request);
 }
 
 fn sync_docker_dns_block_and_resolv_conf(

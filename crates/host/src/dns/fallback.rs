@@ -57,14 +57,14 @@ impl FallbackDnsBlockSymlinkDir {
 
     /// Records that Docker's DNS server is about to be blocked in a namespace. Returns whether the
     /// symbolic link was written.
-    pub fn track_netns(&self, cookie: u64, netns: &Path) -> bool {
+    pub fn save_symlink_to_dns_blocked_netns(&self, cookie: u64, netns: &Path) -> bool {
         // A symbolic link cannot be overwritten, so create it under another name and rename it.
         let temp_path = self.dir.join(format!("new-{cookie}"));
         let _ = symlink(netns, &temp_path);
         fs::rename(temp_path, self.state_file_path(cookie, NETNS_EXTENSION)).is_ok()
     }
 
-    /// Runs `work` in the namespace that `track_netns` recorded for `cookie`, and returns whether
+    /// Runs `work` in the namespace that `save_symlink_to_dns_blocked_netns` recorded for `cookie`, and returns whether
     /// that namespace could still be entered. An error of `work` is only logged.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
         let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, NETNS_EXTENSION)) else {
@@ -95,7 +95,7 @@ impl FallbackDnsBlockSymlinkDir {
             return;
         }
 
-        let is_tracked = self.track_netns(cookie, netns);
+        let is_tracked = self.save_symlink_to_dns_blocked_netns(cookie, netns);
         if is_tracked {
             self.run_in_netns(cookie, docker::silently_drop_embedded_dns_queries);
         }
@@ -170,6 +170,6 @@ fn edit_tracked_resolv_conf(symlink_path: &Path, edit: fn(&mut ResolvConf)) {
 /// Disables netpipe's DNS on this host and unblocks the fallback servers, whether or not netpipe's
 /// server is running.
 pub fn stop_dns_and_unblock_fallbacks(state_dir: &Path) {
-    agent::call_dns_server(state_dir, &DnsControlRequest::Retire);
+    agent::call_dns_control_socket(state_dir, &DnsControlRequest::Retire);
     FallbackDnsBlockSymlinkDir::new(state_dir).unblock_all();
 }

@@ -82,7 +82,8 @@ pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> 
         } else if is_engine_bridge(&link.name) {
             false
         } else {
-            networks.iter().any(is_non_tenant_network_on_bridge) || registry.link_is_used(&name)?
+            networks.iter().any(is_non_tenant_network_on_bridge)
+                || registry.is_link_used_by_attachment(&name)?
         };
         if is_served {
             // Leave out link-local addresses, and IPv6 addresses that are still being checked for
@@ -211,11 +212,11 @@ fn probe_from_container(
     netns: &Netns,
 ) -> bool {
     if record.tenant.is_some() {
-        return probe_tenant_router(ctx, server, netns);
+        return probe_router_dns_or_assume_starting(ctx, server, netns);
     }
 
     wait_for_listener_on_bridge(ctx, server);
-    if answers_inside(netns, server) {
+    if netpipe_dns_answers_inside_netns(netns, server) {
         return true;
     }
     // If the server does not answer the host either, the container's path to it is not the problem.
@@ -226,7 +227,7 @@ fn probe_from_container(
     // The server answers the host but not the container. Retry, since a lost ARP request is
     // repeated only after a second.
     for _ in 0..PROBE_RETRIES {
-        if answers_inside(netns, server) {
+        if netpipe_dns_answers_inside_netns(netns, server) {
             return true;
         }
     }
@@ -236,21 +237,21 @@ fn probe_from_container(
 
 /// Returns whether netpipe's server answers a query from inside a container's namespace. A firewall
 /// or a VLAN may block the container, but not the host.
-fn answers_inside(netns: &Netns, server: IpAddr) -> bool {
+fn netpipe_dns_answers_inside_netns(netns: &Netns, server: IpAddr) -> bool {
     netns.run_inside(|| is_netpipe_dns_at(server)).unwrap_or_default()
 }
 
 /// Returns whether a tenant's container can use the server on its router. If netpipe's DNS is
 /// enabled, that is true even without an answer. Only netpipe's own firewall rules lie in between,
 /// so a silent server is assumed to be still starting.
-fn probe_tenant_router(ctx: &Context, server: IpAddr, netns: &Netns) -> bool {
-    if answers_inside(netns, server) {
+fn probe_router_dns_or_assume_starting(ctx: &Context, server: IpAddr, netns: &Netns) -> bool {
+    if netpipe_dns_answers_inside_netns(netns, server) {
         return true;
     }
     if !is_dns_enabled_on_host(ctx) {
         return false;
     }
-    wait_until_responding(ctx, server, || answers_inside(netns, server));
+    wait_until_responding(ctx, server, || netpipe_dns_answers_inside_netns(netns, server));
     true
 }
 
@@ -273,7 +274,7 @@ fn warn_of_firewall_blocking_dns(ctx: &Context, record: &AttachmentRecord, serve
     let addresses = record.static_and_leased_addresses();
     if let Some(client) = addresses.iter().find(|address| address.is_ipv4() == server.is_ipv4()) {
         firewall_check::warn_of_blocking_rules(ctx, |collector| {
-            collector.check_dns(record.link.as_str(), client.ip(), server)
+            collector.collect_rules_blocking_dns(record.link.as_str(), client.ip(), server)
         });
     }
 }
@@ -287,7 +288,8 @@ pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
 
 /// Polls `responds` until it is true. Warns if the time runs out or a signal ends the wait.
 fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> bool) {
-    let timer = ctx.interrupt.retry_timer(LISTEN_START_TIMEOUT, LISTEN_POLL_INTERVAL);
+    let timer =
+        ctx.interrupt.new_interruptible_retry_timer(LISTEN_START_TIMEOUT, LISTEN_POLL_INTERVAL);
     while timer.sleep_before_retry().unwrap_or(false) {
         if responds() {
             return;

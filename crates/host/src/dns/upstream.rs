@@ -121,7 +121,7 @@ impl UpstreamDnsConfig {
                 }
                 Some("options") => {
                     for option in words {
-                        config.apply_option(option);
+                        config.apply_resolv_conf_option(option);
                     }
                 }
                 _ => {}
@@ -134,7 +134,7 @@ impl UpstreamDnsConfig {
         config
     }
 
-    fn apply_option(&mut self, option: &str) {
+    fn apply_resolv_conf_option(&mut self, option: &str) {
         // Like atoi(3), read the leading digits and ignore the rest. Clamp the result to `1..=max`.
         let parse_number = |text: &str, max: u32| {
             let digits = text.chars().map_while(|digit| digit.to_digit(10));

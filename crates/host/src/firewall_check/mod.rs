@@ -128,23 +128,25 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// Adds blocking rules to the list, skipping those whose suggested fix is already listed. Each
     /// is inserted before any listed fix that would change its rule number, so that the fixes can
     /// be run in order.
-    pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
+    pub fn add_blocking_rules_to_report(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
         for blocker in blockers {
             if self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
                 continue;
             }
             // Inserting a rule renumbers the rules after it, and some fixes name a rule by its
             // number.
-            let first_renumbering_fix =
-                self.blockers.iter().position(|listed| listed.would_shift_rule_index_of(&blocker));
+            let first_renumbering_fix = self
+                .blockers
+                .iter()
+                .position(|listed| listed.would_fix_renumber_rule_of_other_fix(&blocker));
             let position = first_renumbering_fix.unwrap_or(self.blockers.len());
             self.blockers.insert(position, blocker);
         }
     }
 
-    pub fn check_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
+    pub fn collect_rules_blocking_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
         let blockers = self.find_blocking_rules(flow)?;
-        self.add_findings(blockers);
+        self.add_blocking_rules_to_report(blockers);
         Ok(())
     }
 
@@ -174,7 +176,9 @@ impl<'a> FirewallBlockerCollector<'a> {
             // A packet between two containers on the bridge. One sample address serves as both its
             // source and its destination.
             for sample in samples {
-                self.check_flow(&SimulatedFlow::new_bridged(name, sample, sample))?;
+                self.collect_rules_blocking_flow(&SimulatedFlow::new_bridged(
+                    name, sample, sample,
+                ))?;
             }
         }
 
@@ -184,20 +188,28 @@ impl<'a> FirewallBlockerCollector<'a> {
             // The bridge's own address stands in for that of a client.
             let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
             if !blockers.is_empty() && agent_serves_dns(self.ctx) {
-                self.add_findings(blockers);
+                self.add_blocking_rules_to_report(blockers);
             }
         }
         Ok(())
     }
 
-    pub fn check_dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
-        self.check_flow(&build_dns_flow(bridge, client, server))
+    pub fn collect_rules_blocking_dns(
+        &mut self,
+        bridge: &str,
+        client: IpAddr,
+        server: IpAddr,
+    ) -> Result<()> {
+        self.collect_rules_blocking_flow(&build_dns_flow(bridge, client, server))
     }
 
     /// If `record` attaches the host itself to a network, checks the ports that its inbound access
     /// list (the option `in`) allows. Checks only the first port of each range, and at most
     /// `MAX_CHECKED_PORTS` ranges.
-    pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
+    pub fn collect_rules_blocking_host_inbound_ports(
+        &mut self,
+        record: &AttachmentRecord,
+    ) -> Result<()> {
         let Some(inbound_list) = &record.inbound else {
             return Ok(());
         };
@@ -218,7 +230,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         }
 
         let link = record.owner.ifname.as_str();
-        let network = record.link_label();
+        let network = record.link_name_for_display();
         for address in &record.addresses {
             let subnet = names::build_ip_network(address.network(), address.prefix());
             for service in services.iter().take(MAX_CHECKED_PORTS) {
@@ -226,7 +238,7 @@ impl<'a> FirewallBlockerCollector<'a> {
                     format!("connections from `{network}` that the host's list `in` allows");
                 let from = sample_address_in_subnet(subnet);
                 let to = address.ip();
-                self.check_flow(&SimulatedFlow::new_to_host(
+                self.collect_rules_blocking_flow(&SimulatedFlow::new_to_host(
                     description,
                     link,
                     from,
@@ -261,7 +273,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         );
         // The suggested rule matches DHCP requests to any address, not only broadcasts.
         flow.scope.destination = None;
-        self.check_flow(&flow)
+        self.collect_rules_blocking_flow(&flow)
     }
 
     /// Returns the name of the outgoing interface and the source address of the host's route to
@@ -280,7 +292,10 @@ impl<'a> FirewallBlockerCollector<'a> {
 
     /// Lists the names of netpipe's bridges that have an address in the IP family of `subnet`, each
     /// with its first such address.
-    fn list_bridge_endpoints(&mut self, subnet: IpNetwork) -> Result<Vec<(String, IpAddr)>> {
+    fn list_own_bridges_with_first_ip(
+        &mut self,
+        subnet: IpNetwork,
+    ) -> Result<Vec<(String, IpAddr)>> {
         let mut endpoints = Vec::new();
         for bridge in links::list(&mut self.ctx.open_host_netlink()?)? {
             if !bridge.is_bridge() || !links::has_owner_mark(&bridge) {
@@ -297,8 +312,12 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 
     /// Checks traffic in both directions between this host's containers and a subnet behind `link`.
-    pub fn check_routed_subnet(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
-        let mut local_endpoints = self.list_bridge_endpoints(subnet)?;
+    pub fn collect_rules_blocking_routed_subnet(
+        &mut self,
+        link: &str,
+        subnet: IpNetwork,
+    ) -> Result<()> {
+        let mut local_endpoints = self.list_own_bridges_with_first_ip(subnet)?;
         // Without a bridge that has an address, simulate a container behind an unnamed link.
         if local_endpoints.is_empty() {
             local_endpoints
@@ -319,8 +338,12 @@ impl<'a> FirewallBlockerCollector<'a> {
                     address,
                 )
             };
-            self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(flow, describe("to"), FilterHook::Forward))?;
+            self.collect_rules_blocking_flow(&flow)?;
+            self.collect_rules_blocking_flow(&build_reverse_flow(
+                flow,
+                describe("to"),
+                FilterHook::Forward,
+            ))?;
         }
         Ok(())
     }
@@ -346,8 +369,8 @@ fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
         return Ok(());
     };
 
-    for (name, record) in registry.network_record_results()? {
-        if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
+    for (name, record) in registry.list_networks_with_decode_errors()? {
+        if record.is_ok_and(|network| network.spec.nat && !network.is_network_used_by_cni()) {
             ctx.warn_once(format!(
                 "network `{name}` has NAT, so other hosts, such as that of {remote_subnet}, reach \
                      only its published ports; to route to its containers, use a bridge without \

@@ -93,8 +93,12 @@ impl FirewallBlockerCollector<'_> {
                     service,
                 )
             };
-            self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(flow, describe("to"), FilterHook::Output))?;
+            self.collect_rules_blocking_flow(&flow)?;
+            self.collect_rules_blocking_flow(&build_reverse_flow(
+                flow,
+                describe("to"),
+                FilterHook::Output,
+            ))?;
         }
         Ok(())
     }
@@ -134,14 +138,17 @@ impl FirewallBlockerCollector<'_> {
         Ok(record.and_then(|record| record.dev).map(|dev| dev.to_string()))
     }
 
-    pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
+    pub fn collect_rules_blocking_fabric_hosts(&mut self, hosts: FabricHosts) -> Result<()> {
         let FabricHosts(records_by_host) = hosts;
         for (name, (_node, tunnel_endpoint)) in records_by_host {
             if name != self.ctx.host {
                 // A host behind NAT sends from its router's address, so a rule cannot rely on the
                 // address that the host has recorded.
                 let has_fixed_address = !tunnel_endpoint.behind_nat;
-                self.check_fabric_peer(tunnel_endpoint.address, has_fixed_address)?;
+                self.collect_rules_blocking_fabric_peer(
+                    tunnel_endpoint.address,
+                    has_fixed_address,
+                )?;
             }
         }
         Ok(())
@@ -154,7 +161,11 @@ impl FirewallBlockerCollector<'_> {
     /// Unless the fabric uses an external etcd, the managers' port is checked too, because any host
     /// that is not behind NAT may become a manager. If `has_fixed_address`, the suggested rules
     /// allow only the peer's address, because VXLAN and GRE do not authenticate senders.
-    pub fn check_fabric_peer(&mut self, peer: IpAddr, has_fixed_address: bool) -> Result<bool> {
+    pub fn collect_rules_blocking_fabric_peer(
+        &mut self,
+        peer: IpAddr,
+        has_fixed_address: bool,
+    ) -> Result<bool> {
         let Some(membership) = &self.ctx.membership else {
             return Ok(false);
         };
@@ -166,8 +177,11 @@ impl FirewallBlockerCollector<'_> {
         // the control port: one for clients and one for Raft peers. With an external etcd, those
         // ports are not used.
         let fabric = &membership.fabric;
-        let last_tcp_port =
-            if membership.etcd.is_some() { fabric.control_port } else { fabric.peer_port() };
+        let last_tcp_port = if membership.etcd.is_some() {
+            fabric.control_port
+        } else {
+            fabric.store_raft_peer_port()
+        };
         // The overlay's tunnels use a UDP port, except with GRE.
         let transport =
             membership.overlay_config().port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
@@ -179,7 +193,7 @@ impl FirewallBlockerCollector<'_> {
             let flow = path.inbound_flow(&service_name, FlowProtocol::Tcp(port));
             let blockers =
                 self.find_blockers_both_ways(flow, path.describe(&service_name, "to"))?;
-            self.add_findings(blockers);
+            self.add_blocking_rules_to_report(blockers);
         }
 
         let service_name = fabric.transport.to_string();
@@ -188,7 +202,7 @@ impl FirewallBlockerCollector<'_> {
         flow.is_untracked = fabric.transport != FabricTransport::Wireguard;
         let blockers = self.find_blockers_both_ways(flow, path.describe(&service_name, "to"))?;
         let is_tunnel_blocked = !blockers.is_empty();
-        self.add_findings(blockers);
+        self.add_blocking_rules_to_report(blockers);
         Ok(is_tunnel_blocked)
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::in_use::is_common_key;
+use super::in_use::is_host_independent_record_key;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::SharedStoreConfig;
@@ -93,7 +93,7 @@ pub struct Departure {
 }
 
 /// Hashes a record without what each store decides for itself: a network's numbers and users.
-pub(super) fn hash_definition(key: &[u8], value: &[u8]) -> HexBytes32 {
+pub(super) fn hash_record_without_store_specific_fields(key: &[u8], value: &[u8]) -> HexBytes32 {
     let network = NetworkRecord::from_key_value(key, value);
     let spec = network.and_then(|(_, record)| encode(&record.spec).ok());
     HexBytes32::sha256(spec.as_deref().unwrap_or(value))
@@ -105,7 +105,9 @@ fn key_to_text(key: &[u8]) -> String {
 
 fn hash_records(records: &KeyValueMap) -> impl Iterator<Item = (String, HexBytes32)> {
     let records = records.iter().filter(|(key, _)| !keys::is_index_key(key));
-    records.map(|(key, value)| (key_to_text(key), hash_definition(key, value)))
+    records.map(|(key, value)| {
+        (key_to_text(key), hash_record_without_store_specific_fields(key, value))
+    })
 }
 
 impl Departure {
@@ -121,11 +123,11 @@ impl Departure {
         }
     }
 
-    pub fn add_records(&mut self, records: &KeyValueMap) {
+    pub fn remember_hashes_of_records(&mut self, records: &KeyValueMap) {
         self.records.extend(hash_records(records));
     }
 
-    pub(super) fn forget_records(&mut self) {
+    pub(super) fn clear_remembered_record_hashes(&mut self) {
         self.records.clear();
         self.arriving.clear();
         self.absent.clear();
@@ -139,19 +141,19 @@ impl Departure {
     /// Returns whether the host has left the record in the store as it is now.
     pub(super) fn has_record(&self, pair: &KeyValue) -> bool {
         let key = key_to_text(&pair.key);
-        let digest = hash_definition(&pair.key, &pair.value);
+        let digest = hash_record_without_store_specific_fields(&pair.key, &pair.value);
         let has_arrived = self.arriving.get(&key).is_some_and(|digests| digests.contains(&digest));
         has_arrived || self.records.get(&key) == Some(&digest)
     }
 
     /// Returns whether the store certainly had this record, and no move of the host has touched it.
-    pub(super) fn took_record(&self, key: &[u8], value: &[u8]) -> bool {
+    pub(super) fn is_record_unchanged_since_departure(&self, key: &[u8], value: &[u8]) -> bool {
         let text = key_to_text(key);
-        self.records.get(&text) == Some(&hash_definition(key, value))
+        self.records.get(&text) == Some(&hash_record_without_store_specific_fields(key, value))
             && !self.arriving.contains_key(&text)
     }
 
-    pub(super) fn is_left_behind(&self, key: &[u8]) -> bool {
+    pub(super) fn was_record_left_in_former_store(&self, key: &[u8]) -> bool {
         self.absent.get(&key_to_text(key)) == Some(&Absence::LeftBehind)
     }
 
@@ -162,22 +164,24 @@ impl Departure {
         find_absence: impl Fn(&[u8], Option<Absence>) -> Option<Absence>,
     ) {
         let all_keys = self.records.keys().chain(self.arriving.keys());
-        let absent = all_keys.filter(|key| is_common_key(key.as_bytes())).filter_map(|key| {
-            let absence = find_absence(key.as_bytes(), self.absent.get(key).copied())?;
-            Some((key.clone(), absence))
-        });
+        let absent = all_keys
+            .filter(|key| is_host_independent_record_key(key.as_bytes()))
+            .filter_map(|key| {
+                let absence = find_absence(key.as_bytes(), self.absent.get(key).copied())?;
+                Some((key.clone(), absence))
+            });
         self.absent = absent.collect();
     }
 }
 
 /// The file with the host's departures, at most one for each store.
 #[derive(Clone)]
-pub struct DeparturesFile {
+pub struct FormerStoresFile {
     state_dir: PathBuf,
     departures: Vec<Departure>,
 }
 
-impl DeparturesFile {
+impl FormerStoresFile {
     pub fn read(state_dir: &Path) -> Result<Self> {
         let path = state_dir.join(FILE_NAME);
         let bytes = file::none_if_not_found(std::fs::read(&path)).or_file_error("read", &path)?;
@@ -200,12 +204,16 @@ impl DeparturesFile {
         file::write_atomically(&path, &bytes, FileMode::Private, Durability::Synced)
     }
 
-    pub fn find_by_url(&self, store: &HostInStore) -> Option<&Departure> {
+    pub fn find_departure_by_store_url(&self, store: &HostInStore) -> Option<&Departure> {
         self.departures.iter().find(|departure| departure.store.matches(store))
     }
 
     /// Finds the departure from a store that has other URLs now, by one of its `stored` records.
-    pub fn find_by_records(&self, store: &HostInStore, stored: &[KeyValue]) -> Option<&Departure> {
+    pub fn find_departure_by_matching_records(
+        &self,
+        store: &HostInStore,
+        stored: &[KeyValue],
+    ) -> Option<&Departure> {
         let mut latest_first = self.departures.iter().rev();
         latest_first.find(|departure| {
             departure.store.matches_apart_from_urls(store)
@@ -226,8 +234,12 @@ impl DeparturesFile {
     }
 
     /// Notes that `store` is about to get `records`, which are outdated unless the move finishes.
-    pub fn add_unfinished_arrival(&mut self, store: &HostInStore, records: &KeyValueMap) {
-        let earlier = self.find_by_url(store).cloned();
+    pub fn remember_records_of_unfinished_import(
+        &mut self,
+        store: &HostInStore,
+        records: &KeyValueMap,
+    ) {
+        let earlier = self.find_departure_by_store_url(store).cloned();
         let mut departure =
             earlier.unwrap_or_else(|| Departure::new(store.clone(), &KeyValueMap::new()));
         departure.is_marked = false;

@@ -55,14 +55,14 @@ impl ImportUndoLog {
     }
 
     /// Like `delete_key`, but also spares a network that has got an address after `revision`.
-    pub(crate) fn delete_unless_used_since(
+    pub(crate) fn delete_key_unless_changed_or_newly_used(
         &mut self,
         kv: &dyn Kv,
         pair: &KeyValue,
         revision: Revision,
     ) -> Result<()> {
         let guard = keys::parse_network_name(&pair.key).map(|name| {
-            prefix_unchanged_since_guard(keys::network_addresses_prefix(&name), revision)
+            prefix_unchanged_since_guard(keys::network_addresses_key_prefix(&name), revision)
         });
         self.delete_key_if(kv, pair, Vec::from_iter(guard))
     }
@@ -85,7 +85,7 @@ impl ImportUndoLog {
         Ok(())
     }
 
-    fn log_write(&mut self, key: &[u8], before: Option<Vec<u8>>, revision: Revision) {
+    fn add_write_to_undo_log(&mut self, key: &[u8], before: Option<Vec<u8>>, revision: Revision) {
         // Networks and the list of ports that all hosts publish are written by other hosts too, so
         // the undo must be able to tell whether they have changed since.
         let is_shared = keys::parse_network_name(key).is_some() || key == keys::fabric_ports_key();
@@ -110,9 +110,10 @@ impl ImportUndoLog {
             if previous_value.is_none()
                 && let Some(name) = keys::parse_network_name(key)
             {
-                let prefix = keys::network_addresses_prefix(&name);
+                let prefix = keys::network_addresses_key_prefix(&name);
                 guards.push(
-                    Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix)),
+                    Compare::key_missing_txn_guard(prefix.clone())
+                        .with_range_end(prefix_range_end(&prefix)),
                 );
             }
             // Restore a shared record only if it is unchanged, or the previous value would erase
@@ -173,7 +174,7 @@ fn write_in_batches(
         // The next batch must not mistake this batch's networks for another host's change.
         networks_revision = response.revision;
         for (key, _) in batch {
-            log.log_write(key, stored.values.get(key).cloned(), response.revision);
+            log.add_write_to_undo_log(key, stored.values.get(key).cloned(), response.revision);
         }
     }
     Ok(true)
@@ -227,7 +228,7 @@ fn read_destination(kv: &dyn Kv, imported: &KeyValueMap) -> Result<DestinationSn
         .iter()
         .filter(|(key, _)| !snapshot.values.contains_key(*key))
         .filter_map(|(key, value)| NetworkRecord::from_key_value(key, value))
-        .flat_map(|(_, record)| VlanUser::prefixes_for_network(&record.spec))
+        .flat_map(|(_, record)| VlanUser::key_prefixes_of_possible_vlan_users(&record.spec))
         .collect();
     for prefix in user_prefixes {
         for pair in kv.get_prefix(&prefix)? {

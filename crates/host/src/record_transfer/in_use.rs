@@ -15,12 +15,17 @@ pub(super) type KeySet = BTreeSet<Vec<u8>>;
 
 /// Removes from `doomed` what the `users`, or those of the `common` records that stay, depend on.
 /// `common` has networks, addresses and services, and `users` has records of hosts.
-pub(super) fn spare_records_in_use(doomed: &mut KeySet, common: &KeyValueMap, users: &KeyValueMap) {
-    spare_services_in_use(doomed, common, users);
+pub(super) fn exclude_used_records_from_deletion(
+    doomed: &mut KeySet,
+    common: &KeyValueMap,
+    users: &KeyValueMap,
+) {
+    exclude_used_services_from_deletion(doomed, common, users);
 
     let mut used_networks = KeySet::new();
     for (key, value) in users {
-        used_networks.extend(find_network_of_user(key, value).as_ref().map(keys::network_key));
+        used_networks
+            .extend(find_network_used_by_record(key, value).as_ref().map(keys::network_key));
     }
     for (key, value) in common {
         if !doomed.contains(key) {
@@ -40,7 +45,11 @@ pub(super) fn spare_records_in_use(doomed: &mut KeySet, common: &KeyValueMap, us
     }
 }
 
-fn spare_services_in_use(doomed: &mut KeySet, common: &KeyValueMap, users: &KeyValueMap) {
+fn exclude_used_services_from_deletion(
+    doomed: &mut KeySet,
+    common: &KeyValueMap,
+    users: &KeyValueMap,
+) {
     let backends =
         users.iter().filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
     for backend in backends {
@@ -77,11 +86,11 @@ fn spare_services_in_use(doomed: &mut KeySet, common: &KeyValueMap, users: &KeyV
 }
 
 /// Lists the prefixes of the records by which a host can use a network without an address in it.
-pub(super) fn list_user_prefixes() -> [Vec<u8>; 3] {
+pub(super) fn list_key_prefixes_of_network_users() -> [Vec<u8>; 3] {
     [keys::all_attachments_prefix(), keys::all_compose_prefix(), keys::all_docker_networks_prefix()]
 }
 
-fn find_network_of_user(key: &[u8], value: &[u8]) -> Option<NetworkName> {
+fn find_network_used_by_record(key: &[u8], value: &[u8]) -> Option<NetworkName> {
     if key.starts_with(&keys::all_attachments_prefix()) {
         return decode::<AttachmentRecord>(key, value).ok()?.network;
     }
@@ -100,7 +109,7 @@ fn find_network_of_user(key: &[u8], value: &[u8]) -> Option<NetworkName> {
 }
 
 /// Returns whether `key` is of a kind that belongs to no host: a network, address or service.
-pub(super) fn is_common_key(key: &[u8]) -> bool {
+pub(super) fn is_host_independent_record_key(key: &[u8]) -> bool {
     key.starts_with(&keys::networks_prefix()) || key.starts_with(&keys::all_addresses_prefix())
 }
 
@@ -170,14 +179,14 @@ mod tests {
         let only_reservation = KeySet::from([reservation.0.clone()]);
         let spare = |doomed: &KeySet, common: &KeyValueMap| {
             let mut doomed = doomed.clone();
-            spare_records_in_use(&mut doomed, common, &KeyValueMap::new());
+            exclude_used_records_from_deletion(&mut doomed, common, &KeyValueMap::new());
             doomed
         };
 
         let mut common = KeyValueMap::from([network, reservation]);
         assert_eq!(spare(&both, &common), both);
 
-        common.extend([build_address(5, &AddressRecord::new_owned_by(&owner))]);
+        common.extend([build_address(5, &AddressRecord::new_address_record_for_owner(&owner))]);
         assert_eq!(spare(&both, &common), KeySet::new());
         assert_eq!(spare(&only_reservation, &common), only_reservation);
     }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::departure::hash_definition;
+use super::departure::hash_record_without_store_specific_fields;
 use super::import::{ImportUndoLog, import_records, read_destination_records};
 use super::in_use::{self, KeySet};
-use super::leftovers::{CommonRecords, read_user_records};
+use super::leftovers::{HostIndependentRecords, read_records_using_networks_or_services};
 use super::merge::plan_merge;
 use netpipe_base::Result;
 use netpipe_registry::host_records::{KeyValueMap, get_given_keys_in_batches};
@@ -15,7 +15,7 @@ use netpipe_store::{Kv, RangeRequest, Revision};
 const STORE_LABEL: &str = "the new store";
 
 /// The records that a host takes along, as read before and after their import.
-pub struct LateChanges<'a> {
+pub struct RecordChangesDuringStoreMove<'a> {
     pub host: &'a str,
     pub before: &'a KeyValueMap,
     pub after: &'a KeyValueMap,
@@ -26,7 +26,7 @@ pub struct LateChanges<'a> {
     pub import_revision: Revision,
 }
 
-impl LateChanges<'_> {
+impl RecordChangesDuringStoreMove<'_> {
     pub fn apply(&self, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
         if self.before == self.after {
             return Ok(());
@@ -58,7 +58,7 @@ impl LateChanges<'_> {
     ) -> Result<()> {
         let mut doomed = KeySet::new();
         for pair in get_given_keys_in_batches(kv, &self.list_deleted_keys(networks)?)? {
-            let is_own = !in_use::is_common_key(&pair.key)
+            let is_own = !in_use::is_host_independent_record_key(&pair.key)
                 || in_use::belongs_only_to_host(&pair.key, &pair.value, self.host);
             if pair.mod_revision > self.import_revision {
                 continue;
@@ -73,10 +73,14 @@ impl LateChanges<'_> {
             return Ok(());
         }
 
-        let common = CommonRecords::read(kv)?;
-        in_use::spare_records_in_use(&mut doomed, &common.to_map(), &read_user_records(kv)?);
+        let common = HostIndependentRecords::read(kv)?;
+        in_use::exclude_used_records_from_deletion(
+            &mut doomed,
+            &common.to_map(),
+            &read_records_using_networks_or_services(kv)?,
+        );
         for pair in common.pairs.iter().filter(|pair| doomed.contains(&pair.key)) {
-            log.delete_unless_used_since(kv, pair, common.revision)?;
+            log.delete_key_unless_changed_or_newly_used(kv, pair, common.revision)?;
         }
         Ok(())
     }
@@ -89,12 +93,14 @@ impl LateChanges<'_> {
             let is_network = keys::parse_network_name(key).is_some();
             let is_deleted = match self.after.get(key) {
                 Some(later) => {
-                    is_network && hash_definition(key, later) != hash_definition(key, value)
+                    is_network
+                        && hash_record_without_store_specific_fields(key, later)
+                            != hash_record_without_store_specific_fields(key, value)
                 }
                 None => !self.still_stored.contains(key) || in_use::has_owner(key, value),
             };
 
-            let is_common = in_use::is_common_key(key);
+            let is_common = in_use::is_host_independent_record_key(key);
             if is_deleted && is_common {
                 deleted_keys.push(key.clone());
             }
@@ -105,7 +111,9 @@ impl LateChanges<'_> {
 
         // The import may have renumbered a tenant, whose number is in some keys.
         let renumbered = plan_merge(self.host, &host_records, networks, STORE_LABEL)?;
-        deleted_keys.extend(renumbered.into_keys().filter(|key| !in_use::is_common_key(key)));
+        deleted_keys.extend(
+            renumbered.into_keys().filter(|key| !in_use::is_host_independent_record_key(key)),
+        );
         Ok(deleted_keys)
     }
 }

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::departure::{Absence, Departure, DeparturesFile, HostInStore, hash_definition};
+use super::departure::{
+    Absence, Departure, FormerStoresFile, HostInStore, hash_record_without_store_specific_fields,
+};
 use super::import::ImportUndoLog;
 use super::in_use::{self, KeySet};
 use netpipe_base::Result;
@@ -16,7 +18,7 @@ use netpipe_store::{KeyValue, Kv, RangeRequest, Revision};
 /// The signs that the host has left a store earlier. Without either, its records there are still
 /// valid, for example after it has lost its settings.
 #[derive(Clone)]
-pub struct EarlierDeparture {
+pub struct EvidenceOfLeavingStoreEarlier {
     store: HostInStore,
     /// Missing if the store was down, or the move was killed.
     pub marker: Option<KeyValue>,
@@ -43,7 +45,7 @@ pub struct Leftovers {
 impl Leftovers {
     pub fn delete_outdated(&self, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
         for pair in &self.outdated {
-            log.delete_unless_used_since(kv, pair, self.revision)?;
+            log.delete_key_unless_changed_or_newly_used(kv, pair, self.revision)?;
         }
         Ok(())
     }
@@ -73,12 +75,12 @@ impl Leftovers {
 }
 
 /// A store's addresses and services, followed by its networks.
-pub(crate) struct CommonRecords {
+pub(crate) struct HostIndependentRecords {
     pub pairs: Vec<KeyValue>,
     pub revision: Revision,
 }
 
-impl CommonRecords {
+impl HostIndependentRecords {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let addresses = kv.range(&RangeRequest::for_prefix(keys::all_addresses_prefix()))?;
         let mut pairs = addresses.kvs;
@@ -100,7 +102,7 @@ fn pairs_to_map<'a>(pairs: impl IntoIterator<Item = &'a KeyValue>) -> KeyValueMa
     pairs.map(|pair| (pair.key.clone(), pair.value.clone())).collect()
 }
 
-impl EarlierDeparture {
+impl EvidenceOfLeavingStoreEarlier {
     /// Looks for a departure from `store`, whose contents are `kv`. Unless `may_have_other_urls`, an
     /// unmarked store is recognised only by a URL.
     pub fn find(
@@ -114,15 +116,15 @@ impl EarlierDeparture {
         let marker = kv.get(&keys::host_moved_to_other_store_key(store.host()))?;
         let marker = marker.filter(|pair| pair.value == store_id.as_bytes());
 
-        let departures = DeparturesFile::read(&ctx.state_dir)?;
-        let mut remembered = departures.find_by_url(store);
+        let departures = FormerStoresFile::read(&ctx.state_dir)?;
+        let mut remembered = departures.find_departure_by_store_url(store);
         if remembered.is_none() && (marker.is_some() || may_have_other_urls) {
             let mut stored = read_host_records(kv, store.host())?;
             // Unrelated stores may have equal networks, so those alone prove no departure.
             if marker.is_some() {
                 stored.extend(kv.get_prefix(&keys::networks_prefix())?);
             }
-            remembered = departures.find_by_records(store, &stored);
+            remembered = departures.find_departure_by_matching_records(store, &stored);
         }
 
         if marker.is_none() && remembered.is_none() {
@@ -144,7 +146,7 @@ impl EarlierDeparture {
         // A store without any trace of the host's writes may be another one at the same URL.
         if let (Some(departure), Some(_), None) = (&mut remembered, known_revision, stored_revision)
         {
-            departure.forget_records();
+            departure.clear_remembered_record_hashes();
         }
         Ok(Some(Self {
             store: store.clone(),
@@ -166,7 +168,7 @@ impl EarlierDeparture {
     }
 
     /// Saves in `departures` whether the store is intact, before the host's own writes hide a loss.
-    pub fn save_verdict(&self, departures: &mut DeparturesFile) {
+    pub fn remember_whether_store_is_intact(&self, departures: &mut FormerStoresFile) {
         let Some(departure) = &self.remembered else {
             return;
         };
@@ -179,24 +181,29 @@ impl EarlierDeparture {
     }
 
     /// Compares `kv` with the records `brought` by the returning host.
-    pub fn read_leftovers(&self, kv: &dyn Kv, brought: &KeyValueMap) -> Result<Leftovers> {
-        self.read_leftovers_before(kv, brought, Revision::MAX)
+    pub fn compare_store_with_returning_host_records(
+        &self,
+        kv: &dyn Kv,
+        brought: &KeyValueMap,
+    ) -> Result<Leftovers> {
+        self.compare_store_records_older_than_import(kv, brought, Revision::MAX)
     }
 
-    /// Like `read_leftovers`, but ignores the networks, addresses and services that the store has got
+    /// Like `compare_store_with_returning_host_records`, but ignores the networks, addresses and services that the store has got
     /// since `import_revision`.
-    fn read_leftovers_before(
+    fn compare_store_records_older_than_import(
         &self,
         kv: &dyn Kv,
         brought: &KeyValueMap,
         import_revision: Revision,
     ) -> Result<Leftovers> {
         let host = self.store.host();
-        let CommonRecords { pairs: mut common, revision } = CommonRecords::read(kv)?;
+        let HostIndependentRecords { pairs: mut common, revision } =
+            HostIndependentRecords::read(kv)?;
         common.retain(|pair| {
             pair.create_revision < import_revision || !brought.contains_key(&pair.key)
         });
-        let deleted_in_store = self.find_deleted_in_store(&common, brought);
+        let deleted_in_store = self.list_keys_other_hosts_deleted_meanwhile(&common, brought);
 
         // An embedded store had no other user, so all of its addresses and networks are outdated.
         let mut outdated = read_host_records(kv, host)?;
@@ -207,12 +214,16 @@ impl EarlierDeparture {
         outdated.retain(|pair| pair.mod_revision < self.revision());
 
         if self.store.is_shared() {
-            let mut users = read_user_records(kv)?;
+            let mut users = read_records_using_networks_or_services(kv)?;
             for pair in &outdated {
                 users.remove(&pair.key);
             }
-            let deleted =
-                self.find_deleted_by_host(&common, &users, brought, has_other_hosts(kv, host)?);
+            let deleted = self.list_keys_this_host_deleted_meanwhile(
+                &common,
+                &users,
+                brought,
+                has_other_hosts(kv, host)?,
+            );
             outdated.extend(common.extract_if(.., |pair| deleted.contains(&pair.key)));
         }
 
@@ -232,7 +243,7 @@ impl EarlierDeparture {
         brought: &KeyValueMap,
         revision: Revision,
     ) -> Result<Leftovers> {
-        let mut leftovers = self.read_leftovers_before(kv, brought, revision)?;
+        let mut leftovers = self.compare_store_records_older_than_import(kv, brought, revision)?;
         leftovers.outdated.retain(|pair| {
             let is_marker = Some(pair) == self.marker.as_ref();
             pair.mod_revision < revision && !brought.contains_key(&pair.key) && !is_marker
@@ -250,8 +261,8 @@ impl EarlierDeparture {
         if let Some(marker) = &self.marker {
             kv.delete(&marker.key)?;
         }
-        let mut departures = DeparturesFile::read(&ctx.state_dir)?;
-        self.save_verdict(&mut departures);
+        let mut departures = FormerStoresFile::read(&ctx.state_dir)?;
+        self.remember_whether_store_is_intact(&mut departures);
         departures.remove(&self.store);
         departures.write()
     }
@@ -265,7 +276,11 @@ impl EarlierDeparture {
     }
 
     /// Lists what the host brings unchanged and does not use, and the store's hosts have deleted.
-    fn find_deleted_in_store(&self, stored: &[KeyValue], brought: &KeyValueMap) -> KeySet {
+    fn list_keys_other_hosts_deleted_meanwhile(
+        &self,
+        stored: &[KeyValue],
+        brought: &KeyValueMap,
+    ) -> KeySet {
         let Some(departure) = &self.remembered else {
             return KeySet::new();
         };
@@ -276,20 +291,20 @@ impl EarlierDeparture {
         let stored_keys = BTreeSet::from_iter(stored.iter().map(|pair| &pair.key));
         let mut deleted = KeySet::new();
         for (key, value) in brought {
-            if in_use::is_common_key(key)
+            if in_use::is_host_independent_record_key(key)
                 && !stored_keys.contains(key)
                 && !in_use::has_owner(key, value)
-                && departure.took_record(key, value)
+                && departure.is_record_unchanged_since_departure(key, value)
             {
                 deleted.insert(key.clone());
             }
         }
-        in_use::spare_records_in_use(&mut deleted, brought, brought);
+        in_use::exclude_used_records_from_deletion(&mut deleted, brought, brought);
         deleted
     }
 
     /// Lists the `stored` records that the host has deleted or redefined, and no other host needs.
-    fn find_deleted_by_host(
+    fn list_keys_this_host_deleted_meanwhile(
         &self,
         stored: &[KeyValue],
         users: &KeyValueMap,
@@ -306,9 +321,9 @@ impl EarlierDeparture {
             let KeyValue { key, value, .. } = pair;
             let is_idle = pair.mod_revision < self.revision() && !in_use::has_owner(key, value);
             let is_deleted = if has_other_hosts {
-                is_deleted_for_all_hosts(departure, pair, brought)
+                host_deleted_record_unchanged_in_store(departure, pair, brought)
             } else {
-                is_deleted_for_sole_host(departure, pair, brought)
+                host_deleted_or_changed_taken_record(departure, pair, brought)
             };
 
             // The host's own reservations must not keep it from redefining their network.
@@ -321,7 +336,7 @@ impl EarlierDeparture {
             }
             relevant.insert(key.clone(), value.clone());
         }
-        in_use::spare_records_in_use(&mut deleted, &relevant, users);
+        in_use::exclude_used_records_from_deletion(&mut deleted, &relevant, users);
         deleted
     }
 
@@ -330,7 +345,8 @@ impl EarlierDeparture {
         let was_deleted = |pair: &&KeyValue| {
             let was_taken_along = match &self.remembered {
                 Some(departure) => {
-                    departure.has_key(&pair.key) && !departure.is_left_behind(&pair.key)
+                    departure.has_key(&pair.key)
+                        && !departure.was_record_left_in_former_store(&pair.key)
                 }
                 None => pair.create_revision < self.revision(),
             };
@@ -359,18 +375,29 @@ impl EarlierDeparture {
 }
 
 /// Returns whether the host has deleted or redefined a record that is still as the host left it.
-fn is_deleted_for_all_hosts(departure: &Departure, pair: &KeyValue, brought: &KeyValueMap) -> bool {
+fn host_deleted_record_unchanged_in_store(
+    departure: &Departure,
+    pair: &KeyValue,
+    brought: &KeyValueMap,
+) -> bool {
     let KeyValue { key, value, .. } = pair;
     let is_deleted = match brought.get(key) {
-        Some(own_value) => hash_definition(key, own_value) != hash_definition(key, value),
-        None => !departure.is_left_behind(key),
+        Some(own_value) => {
+            hash_record_without_store_specific_fields(key, own_value)
+                != hash_record_without_store_specific_fields(key, value)
+        }
+        None => !departure.was_record_left_in_former_store(key),
     };
     is_deleted && departure.has_record(pair)
 }
 
 /// Returns whether the host took `pair` along and no longer has it so. A reservation that stayed
 /// behind during an outage goes with its network.
-fn is_deleted_for_sole_host(departure: &Departure, pair: &KeyValue, brought: &KeyValueMap) -> bool {
+fn host_deleted_or_changed_taken_record(
+    departure: &Departure,
+    pair: &KeyValue,
+    brought: &KeyValueMap,
+) -> bool {
     if departure.has_key(&pair.key) {
         return brought.get(&pair.key) != Some(&pair.value);
     }
@@ -393,9 +420,9 @@ pub fn read_host_records(kv: &dyn Kv, host: &str) -> Result<Vec<KeyValue>> {
 }
 
 /// Reads the records by which any host may use a network or a service.
-pub(super) fn read_user_records(kv: &dyn Kv) -> Result<KeyValueMap> {
+pub(super) fn read_records_using_networks_or_services(kv: &dyn Kv) -> Result<KeyValueMap> {
     let mut records = KeyValueMap::new();
-    for prefix in in_use::list_user_prefixes() {
+    for prefix in in_use::list_key_prefixes_of_network_users() {
         records.extend(pairs_to_map(&kv.get_prefix(&prefix)?));
     }
     Ok(records)
@@ -411,7 +438,7 @@ fn has_other_hosts(kv: &dyn Kv, host: &str) -> Result<bool> {
         keys::all_hosts_marks_and_queries_prefix(),
     ] {
         for pair in kv.get_prefix(&prefix)? {
-            let parsed = keys::parse_host_name_and_prefix(&prefix, &pair.key);
+            let parsed = keys::parse_host_name_and_its_key_prefix(&prefix, &pair.key);
             names.extend(parsed.map(|(name, _)| name));
         }
     }

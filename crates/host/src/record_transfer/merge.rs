@@ -49,10 +49,10 @@ pub fn plan_merge(
 
     // Merge the networks first, because that decides the tenants' new numbers.
     merge.merge_networks(decode_networks(host_records))?;
-    merge.find_strangers_in_new_vlans(host_records);
+    merge.collect_conflicts_with_other_vlan_users(host_records);
     for (key, value) in host_records {
         if !key.starts_with(&keys::networks_prefix()) {
-            merge.merge_other_record(key, value)?;
+            merge.merge_non_network_record(key, value)?;
         }
     }
 
@@ -76,7 +76,7 @@ struct Merge<'a> {
 impl Merge<'_> {
     /// Notes each network that would share a VLAN only because of the merge. Networks with a tenant are
     /// checked later.
-    fn find_shared_vlans(
+    fn collect_vlan_conflicts_between_networks(
         &mut self,
         host_networks: &NamedNetworkRecords,
         stored: &NamedNetworkRecords,
@@ -99,7 +99,7 @@ impl Merge<'_> {
     }
 
     /// Notes each user of a VLAN that would be in a network which only the other side has.
-    fn find_strangers_in_new_vlans(&mut self, host_records: &KeyValueMap) {
+    fn collect_conflicts_with_other_vlan_users(&mut self, host_records: &KeyValueMap) {
         let decode_user = |(key, value): (&Vec<u8>, &Vec<u8>)| VlanUser::from_key_value(key, value);
         let host_users = Vec::from_iter(host_records.iter().filter_map(decode_user));
         let mut stored_users = Vec::from_iter(self.stored.iter().filter_map(decode_user));
@@ -113,7 +113,9 @@ impl Merge<'_> {
                 if own_side.contains_key(&keys::network_key(&name)) {
                     continue;
                 }
-                for user in users.iter().filter(|user| user.is_stranger_in(&name, &record.spec)) {
+                for user in users.iter().filter(|user| {
+                    user.is_in_vlan_without_belonging_to_network(&name, &record.spec)
+                }) {
                     let error = allocation::shared_vlan_error(&user.to_string(), &user.segment);
                     self.conflicts.push(format!("network `{name}`: {error}"));
                 }
@@ -130,7 +132,7 @@ impl Merge<'_> {
             None => TakenTenantNumbers::default(),
         };
 
-        self.find_shared_vlans(&host_networks, &merged_networks);
+        self.collect_vlan_conflicts_between_networks(&host_networks, &merged_networks);
         for (name, record) in host_networks {
             let number_on_host = record.router;
             match merge_network_into_list(
@@ -164,7 +166,7 @@ impl Merge<'_> {
     ///   host's own.
     /// - A drain marker: the destination's value stays. Any other record replaces the
     ///   destination's.
-    fn merge_other_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    fn merge_non_network_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if !is_transferable_key(self.host, key) {
             return Err(Error::usage(format!(
                 "`{}` is not a key of this host",

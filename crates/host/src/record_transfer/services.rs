@@ -40,7 +40,7 @@ pub(super) fn merge_service_or_ports_record(
     if key == keys::fabric_ports_key() {
         let mut merged: FabricPortsRecord = decode(key, stored)?;
         let local: FabricPortsRecord = decode(key, local_value)?;
-        conflicts.extend(join_ports(&mut merged.ports, local.ports, destination));
+        conflicts.extend(merge_published_port_ranges(&mut merged.ports, local.ports, destination));
         return encode(&merged);
     }
 
@@ -70,7 +70,7 @@ fn describe_service_conflict(
 }
 
 /// Adds the `local` ports that `merged` lacks. Returns a description of each conflict.
-fn join_ports(
+fn merge_published_port_ranges(
     merged: &mut Vec<FabricServicePortRange>,
     local: Vec<FabricServicePortRange>,
     destination: &str,

@@ -13,7 +13,7 @@ use super::{SetupFileStep, cdi_devices, runc_wrapper};
 use crate::dns::fallback::{self, FallbackDnsBlockSymlinkDir};
 use netpipe_base::{Result, command};
 use netpipe_context::agent;
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 
 struct StateBeforeSetup {
     /// The old contents of each file that changes, in the order of the steps. `None` if the file
@@ -88,20 +88,23 @@ impl SetupPlan {
         Ok(units.iter().map(|unit| unit.name).collect())
     }
 
-    fn changing_steps(&self) -> impl Iterator<Item = &SetupFileStep> {
+    fn steps_that_change_files(&self) -> impl Iterator<Item = &SetupFileStep> {
         self.steps.iter().filter(|step| step.is_change())
     }
 
     /// Returns whether a unit's settings or its file change.
     fn needs_restart(&self, unit: &str) -> bool {
         self.units_to_restart.contains(&unit)
-            || self.changing_steps().any(|step| step.path.ends_with(unit))
+            || self.steps_that_change_files().any(|step| step.path.ends_with(unit))
     }
 
     fn read_state_before_changes(&self, had_dns: bool) -> StateBeforeSetup {
-        let file_contents = self.changing_steps().map(|step| fs::read(&step.path).ok()).collect();
-        let mut missing_dirs: Vec<PathBuf> =
-            self.changing_steps().flat_map(|step| list_missing_parent_dirs(&step.path)).collect();
+        let file_contents =
+            self.steps_that_change_files().map(|step| fs::read(&step.path).ok()).collect();
+        let mut missing_dirs: Vec<PathBuf> = self
+            .steps_that_change_files()
+            .flat_map(|step| list_missing_parent_dirs(&step.path))
+            .collect();
         // In reverse order, each directory sorts before its parent.
         missing_dirs.sort_by(|a, b| b.cmp(a));
 
@@ -110,7 +113,7 @@ impl SetupPlan {
             file_contents,
             missing_dirs,
             spec_link: fs::read_link(cdi_devices::spec_symlink_path(state_dir)).ok(),
-            had_member: is_taken_over_by_member(state_dir),
+            had_member: is_embedded_store_taken_over_by_server(state_dir),
             had_dns,
         }
     }
@@ -135,7 +138,10 @@ impl SetupPlan {
 
     /// Tidies up once the changes have succeeded. Failures here do not fail the setup.
     fn clean_up_after_success(&self, use_systemd: bool) {
-        if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
+        if use_systemd
+            && !self.has_member
+            && !is_embedded_store_taken_over_by_server(&self.ctx.state_dir)
+        {
             // Disable the unused unit of the `kv serve` server. Otherwise the server would take
             // over the embedded store again at the next boot, with default options.
             if let Err(error) = systemd::disable_if_stopped(MEMBER_UNIT) {
@@ -154,7 +160,7 @@ impl SetupPlan {
     /// such as keys or settings, fails as intended.
     fn remove_emptied_dirs(&self) {
         let changes_docker_plugin =
-            self.changing_steps().any(|step| step.path.ends_with("plugins/netpipe.json"));
+            self.steps_that_change_files().any(|step| step.path.ends_with("plugins/netpipe.json"));
         if changes_docker_plugin {
             let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
         }
@@ -179,7 +185,7 @@ impl SetupPlan {
             }
         }
         // The `kv serve` server that this setup started has already imported the embedded store.
-        if !before.had_member && is_taken_over_by_member(&self.ctx.state_dir) {
+        if !before.had_member && is_embedded_store_taken_over_by_server(&self.ctx.state_dir) {
             self.reclaim_embedded_store();
         }
 
@@ -194,7 +200,7 @@ impl SetupPlan {
     }
 
     fn restore_files(&self, before: &StateBeforeSetup) {
-        for (step, old_contents) in self.changing_steps().zip(&before.file_contents) {
+        for (step, old_contents) in self.steps_that_change_files().zip(&before.file_contents) {
             if fs::read(&step.path).ok() == *old_contents {
                 continue;
             }

@@ -31,7 +31,7 @@ impl DockerRuntimeEntry {
         Self { path: program.with_file_name("netpipe-runc"), arguments: arguments.collect() }
     }
 
-    pub fn next_to_program(program: &Path) -> Self {
+    pub fn runtime_entry_beside_program(program: &Path) -> Self {
         Self::new(program, &[])
     }
 

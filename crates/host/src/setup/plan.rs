@@ -81,7 +81,7 @@ impl SetupPlan {
             None => None,
         };
         if let Some(store_move) = &store_move {
-            store_move.adjust_network_name_list(&mut networks);
+            store_move.predict_network_names_after_move(&mut networks);
         }
         let has_networks = !networks.is_empty() && !ctx.records.is_offline();
 
@@ -160,7 +160,7 @@ impl SetupPlan {
 
     /// Plans undoing the setup for an uninstall. Unlike `plan_undo`, this also removes the settings
     /// and the Podman networks whose driver is netpipe.
-    pub fn plan_undo_all(
+    pub fn plan_setup_undo_for_uninstall(
         cli_options: &HostGlobalOptions,
         paths: SetupPaths,
         interrupt: Interrupt,
@@ -252,7 +252,8 @@ fn list_units_with_changed_settings(
     new_file: &SettingsFile,
 ) -> Vec<&'static str> {
     let mut units = Vec::new();
-    if new_options.name_value_pairs() != old_file.options.name_value_pairs() {
+    if new_options.list_option_names_and_values() != old_file.options.list_option_names_and_values()
+    {
         units.extend([BOOT_UNIT, AGENT_UNIT]);
     }
     if new_file.member != old_file.member || new_options.state_dir != old_file.options.state_dir {
@@ -352,7 +353,10 @@ fn list_dropped_store_settings(
     // Both lists name the same options in the same order. Find those that had a value, and have
     // none now.
     let mut dropped = Vec::new();
-    let pairs = new_options.name_value_pairs().into_iter().zip(old_options.name_value_pairs());
+    let pairs = new_options
+        .list_option_names_and_values()
+        .into_iter()
+        .zip(old_options.list_option_names_and_values());
     for ((key, new_value), (_, old_value)) in pairs {
         if key.starts_with("kv-") && old_value.is_some() && new_value.is_none() {
             dropped.push(key);

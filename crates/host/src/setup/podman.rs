@@ -200,7 +200,7 @@ impl PodmanNetworkDirs {
 
         let mut files = BTreeMap::new();
         for (name, record) in ctx.registry()?.network_records()? {
-            if record.is_mirrored_to_engines() && is_valid_network_name(&name) {
+            if record.should_mirror_to_docker_and_podman() && is_valid_network_name(&name) {
                 let network = self.build_network_json(ctx, &name, &record.spec);
                 files.insert(self.network_file_path(&name), network);
             }
@@ -289,7 +289,7 @@ impl PodmanNetworkDirs {
 
     /// Warns if the netpipe network `name` cannot be made available as a Podman network, and says
     /// why.
-    pub fn warn_if_not_mirrored(&self, ctx: &Context, name: &NetworkName) {
+    pub fn warn_if_network_unavailable_in_podman(&self, ctx: &Context, name: &NetworkName) {
         if !self.is_installed {
             return;
         }

@@ -26,7 +26,7 @@ pub(super) fn render_settings_file(
     member: Option<&KvServeSettings>,
 ) -> Result<String> {
     let old_text = file.text.as_deref().unwrap_or(HEADER_COMMENT);
-    let changed_member = find_changed_member(file, member);
+    let changed_member = find_changed_kv_serve_settings(file, member);
     let changed_options = list_changed_options(file, options);
     if changed_options.is_empty() && changed_member.is_none() {
         return Ok(old_text.to_owned());
@@ -43,14 +43,14 @@ pub(super) fn render_settings_file(
         set_or_remove_toml_key(document.as_table_mut(), key, value.as_ref());
     }
     if let Some(member) = changed_member {
-        document.insert(MEMBER_TOML_TABLE, Item::Table(build_member_table(&member)));
+        document.insert(MEMBER_TOML_TABLE, Item::Table(build_kv_serve_toml_table(&member)));
     }
     Ok(with_line_endings_of(old_text, format!("{head}{document}")))
 }
 
 /// Returns the `kv serve` options to write, or `None` if none are requested or the file already has
 /// them.
-fn find_changed_member(
+fn find_changed_kv_serve_settings(
     file: &SettingsFile,
     requested: Option<&KvServeSettings>,
 ) -> Option<KvServeSettings> {
@@ -68,12 +68,12 @@ fn list_changed_options(
     // If there is no file yet, compare with the defaults, so that every option that is set gets
     // written.
     let old_options = match file.text {
-        Some(_) => file.options.name_value_pairs(),
-        None => HostGlobalOptions::default().name_value_pairs(),
+        Some(_) => file.options.list_option_names_and_values(),
+        None => HostGlobalOptions::default().list_option_names_and_values(),
     };
 
     let mut changed = Vec::new();
-    for (new, old) in options.name_value_pairs().into_iter().zip(old_options) {
+    for (new, old) in options.list_option_names_and_values().into_iter().zip(old_options) {
         if new != old {
             changed.push(new);
         }
@@ -101,7 +101,7 @@ fn split_leading_comment(text: &str) -> (&str, &str) {
 }
 
 /// Converts the `kv serve` settings to a TOML table, with `true` and `false` as booleans.
-fn build_member_table(member: &KvServeSettings) -> toml_edit::Table {
+fn build_kv_serve_toml_table(member: &KvServeSettings) -> toml_edit::Table {
     let mut table = toml_edit::Table::new();
     table.decor_mut().set_prefix("\n");
     for (key, text) in member {
@@ -121,7 +121,9 @@ fn with_default_compaction_retention(
     mut member: KvServeSettings,
     former: Option<&KvServeSettings>,
 ) -> KvServeSettings {
-    if !may_configure_retention(&member) && should_get_default_retention(&member, former) {
+    if !settings_may_set_compaction_retention(&member)
+        && should_get_default_retention(&member, former)
+    {
         member.insert(RETENTION_KEY, DEFAULT_RETENTION.into());
     }
     member
@@ -129,7 +131,7 @@ fn with_default_compaction_retention(
 
 /// Returns whether the settings decide the retention themselves: directly, through a configuration
 /// file, or by counting revisions instead of time.
-fn may_configure_retention(member: &KvServeSettings) -> bool {
+fn settings_may_set_compaction_retention(member: &KvServeSettings) -> bool {
     let counts_revisions =
         member.get("auto-compaction-mode").is_some_and(|mode| mode == "revision");
     counts_revisions || member.contains_key(RETENTION_KEY) || member.contains_key("config-file")

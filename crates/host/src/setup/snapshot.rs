@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{list_missing_parent_dirs, remove_if_exists, write_atomically};
-use super::man_pages::{COMPLETION_FILES, MAN_PAGES_DIR, ShellHelpFiles};
+use super::man_pages::{COMPLETION_FILES, MAN_PAGES_DIR, ManPageAndCompletionFiles};
 use super::podman::PodmanNetworkDirs;
 use super::systemd::{self, UnitStatus};
 use super::units::UNIT_TEMPLATES;
@@ -87,7 +87,7 @@ impl SetupRollbackSnapshot {
         }
 
         let mut outcome = restore_programs();
-        self.remove_shell_help_files();
+        self.remove_man_pages_and_completions();
 
         let mut restored_paths = Vec::new();
         for file in &self.files {
@@ -105,9 +105,9 @@ impl SetupRollbackSnapshot {
 
     /// Removes all of netpipe's manual pages and completions, by installing an empty set. The saved
     /// ones come back with the other files.
-    fn remove_shell_help_files(&self) {
+    fn remove_man_pages_and_completions(&self) {
         let dry_run = false;
-        let _ = ShellHelpFiles::default().install(&self.paths, dry_run);
+        let _ = ManPageAndCompletionFiles::default().install(&self.paths, dry_run);
     }
 
     /// Enables and starts the units that were enabled or active before the setup. Those that were

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::record_transfer::departure::{Absence, Departure, DeparturesFile, HostInStore};
+use crate::record_transfer::departure::{Absence, Departure, FormerStoresFile, HostInStore};
 use crate::record_transfer::import::{ImportUndoLog, import_records, read_destination_records};
-use crate::record_transfer::late_changes::{LateChanges, read_store_revision};
+use crate::record_transfer::late_changes::{RecordChangesDuringStoreMove, read_store_revision};
 use crate::record_transfer::leftovers::{
-    CommonRecords, EarlierDeparture, Leftovers, put_departure_marker, read_host_records,
+    EvidenceOfLeavingStoreEarlier, HostIndependentRecords, Leftovers, put_departure_marker,
+    read_host_records,
 };
 use crate::record_transfer::merge::{is_transferable_key, plan_merge};
 use crate::record_transfer::select::retain_records_of_leaving_host;
@@ -22,7 +23,7 @@ use netpipe_registry::host_claim::{HostNameClaimant, StoredHostRegistration};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::{host, host_republish, keys};
 use netpipe_spec::{NetworkName, escape_and_truncate, join_with_commas};
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_store::{KeyValue, Kv, LocalKv, Revision};
 use netpipe_sys::boot;
 
@@ -37,7 +38,7 @@ pub(super) struct StoreMove {
     moving_records: KeyValueMap,
     /// The keys of all networks, addresses and services in the former store.
     former_keys: BTreeSet<Vec<u8>>,
-    earlier_departure: Option<EarlierDeparture>,
+    earlier_departure: Option<EvidenceOfLeavingStoreEarlier>,
     /// What the new store still has from an earlier visit of the host.
     leftovers: Leftovers,
     /// Whether the new store has records of this host that are not known to be outdated.
@@ -82,7 +83,12 @@ impl StoreMove {
             are_both_shared && knows_host && new_store.has_same_last_write(&former)?;
 
         let may_have_other_urls = knows_host && !seems_same_store;
-        let departure = EarlierDeparture::find(ctx, &name_store(ctx), kv, may_have_other_urls)?;
+        let departure = EvidenceOfLeavingStoreEarlier::find(
+            ctx,
+            &build_host_and_store_identity(ctx),
+            kv,
+            may_have_other_urls,
+        )?;
         let is_offline = former.records.is_offline();
         let needs_move = match &departure {
             Some(departure) => departure.marker.is_some() || !seems_same_store || is_offline,
@@ -95,7 +101,7 @@ impl StoreMove {
 
         let mut store_move = Self {
             has_valid_records: departure.is_none() && !read_host_records(kv, &ctx.host)?.is_empty(),
-            former_keys: CommonRecords::read(former.records.kv()?)?.into_keys(),
+            former_keys: HostIndependentRecords::read(former.records.kv()?)?.into_keys(),
             moving_records: taken_records.clone(),
             taken_records,
             leftovers: Leftovers::default(),
@@ -103,7 +109,7 @@ impl StoreMove {
             former,
         };
         if let Some(departure) = departure {
-            store_move.plan_return(kv, departure)?;
+            store_move.plan_return_to_previously_left_store(kv, departure)?;
         }
         store_move
             .check_no_conflicts(ctx, kv)
@@ -116,10 +122,15 @@ impl StoreMove {
         Ok(Some(store_move))
     }
 
-    fn plan_return(&mut self, kv: &dyn Kv, departure: EarlierDeparture) -> Result<()> {
+    fn plan_return_to_previously_left_store(
+        &mut self,
+        kv: &dyn Kv,
+        departure: EvidenceOfLeavingStoreEarlier,
+    ) -> Result<()> {
         let mut updated = departure.clone();
         updated.update_absences(|key, earlier| self.find_absence(key, earlier));
-        self.leftovers = updated.read_leftovers(kv, &self.taken_records)?;
+        self.leftovers =
+            updated.compare_store_with_returning_host_records(kv, &self.taken_records)?;
 
         let deleted = &self.leftovers.deleted_in_store;
         self.moving_records.retain(|key, _| !deleted.contains(key));
@@ -199,7 +210,7 @@ impl StoreMove {
         }
 
         let mut unmoved_networks = Vec::new();
-        for (name, _) in self.former.registry()?.network_record_results()? {
+        for (name, _) in self.former.registry()?.list_networks_with_decode_errors()? {
             let key = keys::network_key(&name);
             if !self.taken_records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
                 unmoved_networks.push(name);
@@ -222,7 +233,7 @@ impl StoreMove {
 
     /// Changes a list of the new store's networks into the list that the store will have after the
     /// move.
-    pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
+    pub fn predict_network_names_after_move(&self, networks: &mut Vec<NetworkName>) {
         // The stale networks will be deleted, and those that the host brings along will be added.
         networks.retain(|name| {
             let mut outdated = self.leftovers.outdated.iter();
@@ -237,13 +248,13 @@ impl StoreMove {
     /// records again.
     pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
         let kv = &*open_store_bypassing_journal(ctx)?;
-        let mut earlier_departures = DeparturesFile::read(&ctx.state_dir)?;
+        let mut earlier_departures = FormerStoresFile::read(&ctx.state_dir)?;
         if let Some(departure) = &self.earlier_departure {
-            departure.save_verdict(&mut earlier_departures);
+            departure.remember_whether_store_is_intact(&mut earlier_departures);
         }
         let mut undo_log = ImportUndoLog::default();
         let result = self
-            .remember_both_stores(ctx, kv, earlier_departures.clone())
+            .save_both_stores_as_possibly_outdated(ctx, kv, earlier_departures.clone())
             .and_then(|()| self.write_records(ctx, kv, &mut undo_log))
             .map_err(|error| error.with_hint("the host keeps its former store"))
             .and_then(|revision| Ok((switch_settings()?, revision)));
@@ -263,11 +274,11 @@ impl StoreMove {
 
     /// Saves that the host's records in either store may be outdated. After a kill, the host may be
     /// on either one, and go on deleting records there.
-    fn remember_both_stores(
+    fn save_both_stores_as_possibly_outdated(
         &self,
         ctx: &Context,
         kv: &dyn Kv,
-        mut departures: DeparturesFile,
+        mut departures: FormerStoresFile,
     ) -> Result<()> {
         if !self.has_valid_records {
             let mut stored = read_destination_records(kv, &self.moving_records)?;
@@ -276,16 +287,21 @@ impl StoreMove {
             }
             let mut new_records = self.moving_records.clone();
             new_records.retain(|key, _| !stored.contains_key(key));
-            departures.add_unfinished_arrival(&name_store(ctx), &new_records);
+            departures.remember_records_of_unfinished_import(
+                &build_host_and_store_identity(ctx),
+                &new_records,
+            );
         }
-        departures.insert(self.build_departure()?);
+        departures.insert(self.build_note_of_leaving_former_store()?);
         departures.write()
     }
 
-    fn build_departure(&self) -> Result<Departure> {
-        let mut departure = Departure::new(name_store(&self.former), &self.taken_records);
+    fn build_note_of_leaving_former_store(&self) -> Result<Departure> {
+        let mut departure =
+            Departure::new(build_host_and_store_identity(&self.former), &self.taken_records);
         let records = &self.former.records;
-        departure.add_records(&records.read_pre_outage_values(&keys::root_prefix())?);
+        departure
+            .remember_hashes_of_records(&records.read_pre_outage_values(&keys::root_prefix())?);
         departure.last_write = records.read_last_write_revision()?;
         Ok(departure)
     }
@@ -295,7 +311,7 @@ impl StoreMove {
         &self,
         kv: &dyn Kv,
         log: &ImportUndoLog,
-        earlier_departures: &DeparturesFile,
+        earlier_departures: &FormerStoresFile,
         error: Error,
     ) -> Error {
         // Discard the local copy too: an agent that started meanwhile may have made a copy of the
@@ -344,11 +360,11 @@ impl StoreMove {
     ) -> Result<KeyValueMap> {
         let records = read_records_to_move(&self.former)?;
         if records != self.taken_records {
-            let changes = LateChanges {
+            let changes = RecordChangesDuringStoreMove {
                 host: &self.former.host,
                 before: &self.taken_records,
                 after: &records,
-                still_stored: &CommonRecords::read(self.former.records.kv()?)?.into_keys(),
+                still_stored: &HostIndependentRecords::read(self.former.records.kv()?)?.into_keys(),
                 import_revision,
             };
             changes.apply(kv, log)?;
@@ -357,8 +373,12 @@ impl StoreMove {
     }
 
     /// Notes in the host's other `departures` why it lacks records in its new store, `kv`.
-    fn update_absences(&self, kv: &dyn Kv, departures: &mut DeparturesFile) -> Result<()> {
-        let new_keys = CommonRecords::read(kv)?.into_keys();
+    fn remember_why_new_store_lacks_records(
+        &self,
+        kv: &dyn Kv,
+        departures: &mut FormerStoresFile,
+    ) -> Result<()> {
+        let new_keys = HostIndependentRecords::read(kv)?.into_keys();
         for departure in departures.departures_mut() {
             departure.update_absences(|key, earlier| {
                 let absence = self.find_absence(key, earlier);
@@ -378,15 +398,15 @@ impl StoreMove {
         import_revision: Revision,
     ) -> Result<()> {
         // Skip the former embedded store if a `kv serve` server has just started and taken it over.
-        let is_taken_over =
-            !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
-        let mut departures = DeparturesFile::read(&ctx.state_dir)?;
-        departures.remove(&name_store(ctx));
+        let is_taken_over = !self.former.records.is_shared()
+            && is_embedded_store_taken_over_by_server(&ctx.state_dir);
+        let mut departures = FormerStoresFile::read(&ctx.state_dir)?;
+        departures.remove(&build_host_and_store_identity(ctx));
         if is_taken_over {
-            departures.remove(&name_store(&self.former));
+            departures.remove(&build_host_and_store_identity(&self.former));
         }
         departures.write()?;
-        self.update_absences(kv, &mut departures)?;
+        self.remember_why_new_store_lacks_records(kv, &mut departures)?;
         departures.write()?;
 
         if !is_taken_over && !self.former.records.is_offline() {
@@ -395,8 +415,8 @@ impl StoreMove {
 
             let marker_revision =
                 put_departure_marker(&self.former, &*open_store_bypassing_journal(&self.former)?)?;
-            let mut departure = self.build_departure()?;
-            departure.add_records(&late_records);
+            let mut departure = self.build_note_of_leaving_former_store()?;
+            departure.remember_hashes_of_records(&late_records);
             departure.is_marked = true;
             departure.marker_revision = Some(marker_revision);
             departures.insert(departure);
@@ -440,7 +460,7 @@ pub(super) fn open_former_store(
     Ok((!uses_same_store(&former, ctx) && former.records.store_exists()).then_some(former))
 }
 
-fn name_store(ctx: &Context) -> HostInStore {
+fn build_host_and_store_identity(ctx: &Context) -> HostInStore {
     HostInStore::new(&ctx.host, ctx.records.shared_store_config())
 }
 
@@ -523,14 +543,16 @@ fn reject_host_name_of_other_machine(ctx: &Context, kv: &dyn Kv) -> Result<()> {
     let Some(remote) = ctx.records.shared_store_config() else {
         return Ok(());
     };
-    // `is_claimed_by` fails if another machine has registered the name. Its boolean result is
+    // `can_use_name_without_new_claim` fails if another machine has registered the name. Its boolean result is
     // ignored, because a name that nobody has registered is acceptable too.
-    StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
-        host: &ctx.host,
-        machine: boot::hashed_machine_id(),
-        boot: ctx.boot_id()?,
-        prefix: &remote.prefix,
-    })?;
+    StoredHostRegistration::read(kv, &ctx.host)?.can_use_name_without_new_claim(
+        &HostNameClaimant {
+            host: &ctx.host,
+            machine: boot::hashed_machine_id(),
+            boot: ctx.boot_id()?,
+            prefix: &remote.prefix,
+        },
+    )?;
     Ok(())
 }
 
@@ -556,7 +578,7 @@ fn local_kv_server_will_have_records(
     member: Option<&KvServeSettings>,
 ) -> bool {
     if former.records.is_shared() {
-        return file.member.is_some() || is_taken_over_by_member(&former.state_dir);
+        return file.member.is_some() || is_embedded_store_taken_over_by_server(&former.state_dir);
     }
     member.or(file.member.as_ref()).is_some_and(|member| !member.contains_key("data-dir"))
 }

@@ -98,7 +98,7 @@ pub fn run_systemctl(arguments: &[&str], units: &[&str]) -> Result<String> {
     Err(Error::failed(format!("{command_line}: {reason}")))
 }
 
-fn filter_unit_names(
+fn list_names_of_matching_units(
     units: &[UnitStatus],
     predicate: impl Fn(&UnitStatus) -> bool,
 ) -> Vec<&'static str> {
@@ -117,14 +117,17 @@ pub(super) fn enable_and_start_units(
     if units.iter().any(needs_enable) {
         // Use `--force`, because the enablement symlinks may still point to a copy of the packaged
         // unit.
-        let names = filter_unit_names(units, |_| true);
+        let names = list_names_of_matching_units(units, |_| true);
         run_systemctl(&["enable", "--force", "--no-reload"], &names)?;
         daemon_reload()?;
     }
 
     // Ignore errors: `reset-failed` fails for a unit that is not loaded, which has no failures to
     // reset.
-    let _ = run_systemctl(&["reset-failed"], &filter_unit_names(units, |unit| !unit.is_active()));
+    let _ = run_systemctl(
+        &["reset-failed"],
+        &list_names_of_matching_units(units, |unit| !unit.is_active()),
+    );
 
     // An agent of the earlier program would undo the boot unit's repairs, and cut tenants off. In one
     // job, systemd stops it before that unit runs. A failure shows when each is started below.
@@ -141,7 +144,10 @@ pub(super) fn enable_and_start_units(
     for unit in units {
         // Stop the agent first: systemd refuses to start a socket whose service is running.
         if unit.name == AGENT_SOCKET_UNIT && !unit.is_active() {
-            run_systemctl(&["stop"], &filter_unit_names(units, |unit| unit.name == AGENT_UNIT))?;
+            run_systemctl(
+                &["stop"],
+                &list_names_of_matching_units(units, |unit| unit.name == AGENT_UNIT),
+            )?;
         }
 
         // Avoid restarting the agent's socket, so that Docker's calls queue in the socket while the
@@ -171,9 +177,9 @@ fn start_failed_error(unit: &str) -> Error {
 }
 
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
-    let loaded = filter_unit_names(units, |unit| unit.load_state == "loaded");
-    let enabled = filter_unit_names(units, UnitStatus::is_enabled);
-    let failed = filter_unit_names(units, |unit| unit.active_state == "failed");
+    let loaded = list_names_of_matching_units(units, |unit| unit.load_state == "loaded");
+    let enabled = list_names_of_matching_units(units, UnitStatus::is_enabled);
+    let failed = list_names_of_matching_units(units, |unit| unit.active_state == "failed");
 
     run_systemctl(&["stop"], &loaded)?;
     run_systemctl(&["disable"], &enabled)?;
@@ -196,10 +202,13 @@ pub(super) fn daemon_reload() -> Result<()> {
 /// Stops the units that were not active in `before`, and disables those that were not enabled. Call
 /// this while their files still exist.
 pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
-    let started_units = filter_unit_names(before, |unit| !unit.is_active());
+    let started_units = list_names_of_matching_units(before, |unit| !unit.is_active());
     let _ = run_systemctl(&["stop"], &started_units);
     let _ = run_systemctl(&["reset-failed"], &started_units);
-    let _ = run_systemctl(&["disable"], &filter_unit_names(before, |unit| !unit.is_enabled()));
+    let _ = run_systemctl(
+        &["disable"],
+        &list_names_of_matching_units(before, |unit| !unit.is_enabled()),
+    );
 }
 
 /// Enables the units that were enabled in `before`, and starts those that were active. Call this
@@ -208,8 +217,8 @@ pub(super) fn restore_unit_states(
     before: &[UnitStatus],
     needs_restart: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    let enabled = filter_unit_names(before, UnitStatus::is_enabled);
-    let active = filter_unit_names(before, UnitStatus::is_active);
+    let enabled = list_names_of_matching_units(before, UnitStatus::is_enabled);
+    let active = list_names_of_matching_units(before, UnitStatus::is_active);
 
     daemon_reload()?;
     run_systemctl(&["enable", "--force"], &enabled)?;
@@ -218,7 +227,7 @@ pub(super) fn restore_unit_states(
     let should_restart = |unit: &UnitStatus| {
         unit.is_active() && unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name)
     };
-    run_systemctl(&["restart"], &filter_unit_names(before, should_restart))?;
+    run_systemctl(&["restart"], &list_names_of_matching_units(before, should_restart))?;
     run_systemctl(&["start"], &active)?;
     Ok(())
 }

@@ -69,7 +69,7 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
         after.add_remote(host);
     }
     after.add_hosts(&spec.hosts);
-    after.settle_hosts();
+    after.prune_hosts_and_set_record_version();
 
     if !ovs_port_already_carries(record, &spec.vlans) {
         after.vlans = record.vlans.merged_with(&spec.vlans);
@@ -137,11 +137,11 @@ impl TunnelAmendment {
     /// Returns the change's steps as one list, without running them. The steps that remove peers
     /// come first.
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let steps = self.plan_phases(ctx)?;
+        let steps = self.plan_peer_removals_and_remaining_steps(ctx)?;
         Ok([steps.peer_removals, steps.remaining].concat())
     }
 
-    fn plan_phases(&self, ctx: &Context) -> Result<PhasedSteps> {
+    fn plan_peer_removals_and_remaining_steps(&self, ctx: &Context) -> Result<PhasedSteps> {
         let remaining = reconcile::plan_converge_to_record(
             ctx,
             &mut ctx.open_host_netlink()?,
@@ -149,7 +149,10 @@ impl TunnelAmendment {
             &self.after,
         )?;
         let peer_removals = self.plan_peer_removals(ctx);
-        crate::bridge::host_paths::check_steps(ctx, &[&peer_removals[..], &remaining].concat())?;
+        crate::bridge::host_paths::reject_steps_that_cut_host_off(
+            ctx,
+            &[&peer_removals[..], &remaining].concat(),
+        )?;
         Ok(PhasedSteps { peer_removals, remaining })
     }
 
@@ -157,9 +160,9 @@ impl TunnelAmendment {
     fn plan_peer_removals(&self, ctx: &Context) -> Vec<Step> {
         let Self { outdated, after, .. } = self;
 
-        if outdated.is_mesh() {
+        if outdated.has_bridge_port_per_remote_host() {
             let removed_links = outdated
-                .per_link_records()
+                .split_into_record_per_link()
                 .into_iter()
                 .filter(|link| !after.has_link(link.name.as_str()));
             let plan_deletion = |link| {
@@ -190,7 +193,7 @@ impl TunnelAmendment {
     ) -> Result<TunnelAddOutcome> {
         let Self { stored, after, .. } = &self;
         let registry = ctx.registry()?;
-        let steps = self.plan_phases(ctx)?;
+        let steps = self.plan_peer_removals_and_remaining_steps(ctx)?;
 
         let mut netlink = ctx.open_host_netlink()?;
         if let Some(bridge) = &after.bridge
@@ -215,7 +218,12 @@ impl TunnelAmendment {
             result = fault_injection::inject_if_due("the record");
         }
         if result.is_ok() {
-            result = self.run_second_phase(ctx, &mut executor, &steps.remaining, write_guards);
+            result = self.write_firewall_rules_then_run_steps(
+                ctx,
+                &mut executor,
+                &steps.remaining,
+                write_guards,
+            );
         }
 
         // On failure, the steps are rolled back and `restore` puts the old record back.
@@ -242,7 +250,7 @@ impl TunnelAmendment {
 
     /// Writes the firewall rules that must exist before a new link carries packets, runs `steps`,
     /// and checks that they have created no loop.
-    fn run_second_phase(
+    fn write_firewall_rules_then_run_steps(
         &self,
         ctx: &Context,
         executor: &mut Executor<'_>,

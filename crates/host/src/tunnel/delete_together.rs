@@ -22,7 +22,7 @@ pub fn delete_together<'n>(
     names: &[&'n IfName],
 ) -> Result<Vec<(&'n IfName, Result<()>)>> {
     let netlink = &mut ctx.open_host_netlink()?;
-    let _link_changes_lock = ctx.lock_link_changes()?;
+    let _link_changes_lock = ctx.lock_bridge_and_tunnel_changes()?;
     let mut marked = Vec::new();
     for &name in names {
         if let Ok(Some(record)) = ctx.run_unless_interrupted(|| mark_for_removal(ctx, name)) {
@@ -31,7 +31,7 @@ pub fn delete_together<'n>(
     }
 
     // A marked removal runs to completion.
-    let ctx = &ctx.ignoring_signals();
+    let ctx = &ctx.clone_ignoring_signals();
     // If the snapshot fails, so does each read.
     let snapshot = ctx.records.take_snapshot();
     for (_, record) in &marked {
@@ -42,7 +42,7 @@ pub fn delete_together<'n>(
     let names = Vec::from_iter(marked.iter().map(|(name, _)| *name));
     let _tunnel_locks = ctx.lock_tunnels(&names)?;
     // Each removal deletes what is left of its links, and then reports its own error.
-    let _ = delete_marked_links(ctx, netlink, &names);
+    let _ = delete_links_of_tunnels_being_removed(ctx, netlink, &names);
 
     let mut results = Vec::new();
     for (name, record) in marked {
@@ -54,7 +54,7 @@ pub fn delete_together<'n>(
     Ok(results)
 }
 
-fn delete_marked_links(
+fn delete_links_of_tunnels_being_removed(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     tunnels: &[&IfName],
@@ -65,12 +65,12 @@ fn delete_marked_links(
 
     let bridges = BTreeSet::from_iter(records.iter().filter_map(|record| record.bridge.as_ref()));
     let _bridge_locks = ctx.lock_links(netlink, &bridges)?;
-    let link_records = records.iter().flat_map(TunnelRecord::per_link_records);
+    let link_records = records.iter().flat_map(TunnelRecord::split_into_record_per_link);
     let candidates = link_records.map(|record| {
         let mark = Some(record.owner_mark());
         (record.name, move |link: &Link| link.alias == mark)
     });
-    let names = links::select_own(netlink, candidates);
+    let names = links::filter_link_names_still_owned(netlink, candidates);
 
     let no_target = None;
     Executor::new(netlink, no_target, &ctx.interrupt)

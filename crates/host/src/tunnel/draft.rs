@@ -20,7 +20,7 @@ use crate::address::shadowing;
 use crate::bridge::{linux_bridge, reject_differing_options};
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
-use netpipe_lookup::peer_paths::find_current_paths;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
 use netpipe_lookup::underlay::{self, TunnelKernelState};
 use netpipe_plan::{Step, tunnel as plan};
 use netpipe_registry::keyed_record::KeyedRecord as _;
@@ -71,9 +71,13 @@ pub fn reclaim_ips_and_plan_tunnel(
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
 
     let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;
-    record.paths = find_current_paths(netlink, &record)?.paths;
+    record.paths = compare_recorded_paths_with_routes(netlink, &record)?.paths;
 
-    crate::bridge::host_paths::check_tunnel_routes(netlink, &spec.name, &spec.routes)?;
+    crate::bridge::host_paths::reject_routes_overriding_lan_or_default(
+        netlink,
+        &spec.name,
+        &spec.routes,
+    )?;
     let previous_record = None;
     let mut warnings = validate::check_peers_and_vlans(ctx, netlink, previous_record, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(
@@ -137,7 +141,7 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
         return Err(Error::conflict("it exists, but has lost its record")
             .with_hint("`netpipe gc` removes it"));
     }
-    Err(underlay::foreign_link_error(&existing_link))
+    Err(underlay::link_name_taken_by_non_tunnel_error(&existing_link))
 }
 
 /// Plans creating all links or ports of a tunnel. `bridge` is its Linux bridge, if that exists.
@@ -160,9 +164,13 @@ fn plan_new_links(
     if record.ovs {
         return ovs_tunnel::plan_create_or_update_ports(ctx, old_record, record, existing_policy);
     }
-    super::reconcile::admit_linux_bridge(ctx, record, missing_link_state.bridge.as_ref())?;
-    let link_states = vec![missing_link_state; record.per_link_records().len()];
-    Ok(plan::converge_all_links_steps(old_record, record, &link_states))
+    super::reconcile::save_tunnel_bridge_owner_or_reject_awaited(
+        ctx,
+        record,
+        missing_link_state.bridge.as_ref(),
+    )?;
+    let link_states = vec![missing_link_state; record.split_into_record_per_link().len()];
+    Ok(plan::plan_converging_all_tunnel_links(old_record, record, &link_states))
 }
 
 /// Builds the record of a requested tunnel, without its MTU. `local` is the address from which the
@@ -235,8 +243,10 @@ fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
     for family in IpFamily::ALL {
         let has_route = spec.routes.iter().any(|route| IpFamily::from_ip(route.ip()) == family);
         if has_route
-            && let Some(key) =
-                forwarding::find_disabled_sysctl(family, forwarding::DEFAULT_CONF_INTERFACE)
+            && let Some(key) = forwarding::find_sysctl_blocking_forwarding(
+                family,
+                forwarding::DEFAULT_CONF_INTERFACE,
+            )
         {
             enable_commands.push(command!("sysctl -w", format!("{key}=1")).to_string());
         }
@@ -303,7 +313,7 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
     let mut requested = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),
         dev: spec.dev.clone().or_else(|| record.dev.clone()),
-        mtu: mtu_to_compare(record, spec),
+        mtu: effective_requested_mtu(record, spec),
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
@@ -316,7 +326,7 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
     if requests_recorded_remote(record, spec) {
         requested.encap.remote = record.encap.remote;
     }
-    if requests_other_trunk(record, spec) {
+    if requests_incompatible_vlan_trunk(record, spec) {
         requested.vlans = spec.vlans.clone();
     }
     requested
@@ -324,7 +334,7 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
 
 /// Returns the requested MTU. Returns the recorded MTU instead if the request has none, or repeats
 /// the original MTU (`asked_mtu`) that netpipe has lowered since.
-fn mtu_to_compare(record: &TunnelRecord, spec: &TunnelSpec) -> u32 {
+fn effective_requested_mtu(record: &TunnelRecord, spec: &TunnelSpec) -> u32 {
     let requested_mtu = spec.mtu.map(|mtu| mtu.0);
     match requested_mtu {
         Some(mtu) if record.asked_mtu != Some(mtu) => mtu,
@@ -335,13 +345,14 @@ fn mtu_to_compare(record: &TunnelRecord, spec: &TunnelSpec) -> u32 {
 /// Returns whether the request names one of the tunnel's remote hosts, whose order does not matter.
 /// An absent host counts as one.
 fn requests_recorded_remote(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
-    record.has_listed_peers()
-        && (spec.has_absent_host() || spec.remotes().any(|host| record.has_remote(host)))
+    record.is_not_multicast_tunnel()
+        && (spec.has_peer_host_marked_absent()
+            || spec.remotes().any(|host| record.has_remote(host)))
 }
 
 /// Returns whether the request asks for a trunk that the tunnel cannot become. More VLANs can be
 /// added to a trunk, but the VLAN of untagged frames (PVID) cannot change.
-fn requests_other_trunk(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+fn requests_incompatible_vlan_trunk(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
     // `--trunk` sets `no_default`, which takes the port out of the bridge's default VLAN.
     let requests_trunk = spec.vlans.no_default;
     let is_trunk_with_same_pvid =

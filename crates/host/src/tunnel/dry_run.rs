@@ -50,19 +50,26 @@ pub fn dry_run_add(
         {
             let recovery = lifecycle_plan::plan_recovery(ctx, netlink, &record)?;
             let PlannedRecovery::Remove(mut removal_steps) = recovery else {
-                steps.extend(plan_extension(ctx, &record, spec, planned_bridge.as_ref())?);
+                steps.extend(plan_missing_links_peers_and_vlans(
+                    ctx,
+                    &record,
+                    spec,
+                    planned_bridge.as_ref(),
+                )?);
                 return Ok(steps);
             };
 
             // The new tunnel is planned against its bridge as that is now.
             if record.bridge == spec.bridge {
-                removal_steps.retain(|step| !changes_bridge(step));
+                removal_steps.retain(|step| !step_deletes_bridge_or_sets_its_mtu(step));
             }
             steps.extend(removal_steps);
             // The removal frees the name, unless someone else's link has taken it.
             let kernel_state = underlay::read_first_tunnel_link_state(netlink, &record);
             let has_own_link = kernel_state.is_ok_and(|state| state.tunnel.is_some());
-            existing_policy = ExistingTunnelPolicy::ignore_if(record.ovs || has_own_link);
+            existing_policy = ExistingTunnelPolicy::ignore_existing_tunnel_if_replaced(
+                record.ovs || has_own_link,
+            );
         }
 
         let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
@@ -81,7 +88,7 @@ pub fn dry_run_add(
     })
 }
 
-fn changes_bridge(step: &Step) -> bool {
+fn step_deletes_bridge_or_sets_its_mtu(step: &Step) -> bool {
     matches!(
         step,
         Step::DelUnusedBridge { .. }
@@ -92,7 +99,7 @@ fn changes_bridge(step: &Step) -> bool {
 
 /// Plans giving a recorded tunnel the links, peers and VLANs that it lacks. `planned_bridge` is its
 /// bridge, if that has yet to be recreated.
-fn plan_extension(
+fn plan_missing_links_peers_and_vlans(
     ctx: &Context,
     record: &TunnelRecord,
     spec: &TunnelSpec,
@@ -113,7 +120,7 @@ fn plan_extension(
     for link_state in &mut link_states {
         link_state.bridge = planned_bridge.cloned();
     }
-    Ok(plan::converge_all_links_steps(record, &after, &link_states))
+    Ok(plan::plan_converging_all_tunnel_links(record, &after, &link_states))
 }
 
 /// Returns the shell commands that would remove the tunnel's links. Empty if there is no such

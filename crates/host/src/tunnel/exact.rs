@@ -10,8 +10,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ExistingTunnelPolicy, TunnelAddOutcome, ValidatedRequest, draft, has_named_options,
-    link_changes, normalise_and_validate, port_mtu, reconcile, transition,
+    ExistingTunnelPolicy, TunnelAddOutcome, ValidatedRequest, draft, link_changes,
+    normalise_and_validate, port_mtu, reconcile, transition, tunnel_matches_all_given_options,
 };
 use crate::bridge::mtu::BridgeMtuSnapshot;
 use crate::bridge::{self, repair};
@@ -104,7 +104,7 @@ pub fn create_or_reconfigure_tunnel(
         port_mtu::lower_attachment_mtus(ctx, &record);
     }
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
-    super::hosts::note_or_warn(ctx);
+    super::hosts::record_peer_hosts_of_tunnels_or_warn(ctx);
 
     for warning in warnings {
         ctx.warn(warning);
@@ -171,7 +171,10 @@ pub fn build_new_record_if_options_differ(
     );
     // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
     // change anyway.
-    if draft_result.is_err() && has_named_options(before, &spec) && omits_nothing(before, &spec) {
+    if draft_result.is_err()
+        && tunnel_matches_all_given_options(before, &spec)
+        && request_repeats_trunk_local_ip_and_dev(before, &spec)
+    {
         return Ok(None);
     }
     let tunnel_draft = draft_result?;
@@ -190,7 +193,7 @@ pub fn build_new_record_if_options_differ(
 
     let after = reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?;
     let steps = link_changes::plan_links_from_old_to_new_record(ctx, before, &after)?;
-    bridge::host_paths::check_steps(ctx, &steps)?;
+    bridge::host_paths::reject_steps_that_cut_host_off(ctx, &steps)?;
     Ok(Some(CheckedTunnelUpdate { after, warnings: tunnel_draft.warnings, reasons }))
 }
 
@@ -207,7 +210,7 @@ fn keep_separately_added_vlans(before: &TunnelRecord, spec: &mut TunnelSpec) {
 
 /// Returns whether the request names the tunnel's trunk, fixed local address and device, if it has
 /// them.
-fn omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+fn request_repeats_trunk_local_ip_and_dev(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
     let has_fixed_local = record.encap.local.is_some() && record.chosen_local.is_none();
     (!record.vlans.no_default || !spec.vlans.is_empty())
         && (!has_fixed_local || spec.local.is_some())
@@ -233,7 +236,7 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     // The order matters: the MAC depends on the local address, and the MTU on the local address and
     // the first peer.
     keep_chosen_local_address(before, &mut after);
-    keep_paths(before, &mut after);
+    keep_underlay_interfaces_of_peers(before, &mut after);
     keep_mac(before, &mut after);
     keep_peer_order(before, &mut after);
     keep_lowered_mtu(before, &mut after);
@@ -258,7 +261,7 @@ fn keep_chosen_local_address(before: &TunnelRecord, after: &mut TunnelRecord) {
 
 /// Keeps the interfaces of the remaining peers, unless `--local` or `--dev` changes. The command may be
 /// repeated while a VPN is down.
-fn keep_paths(before: &TunnelRecord, after: &mut TunnelRecord) {
+fn keep_underlay_interfaces_of_peers(before: &TunnelRecord, after: &mut TunnelRecord) {
     let has_same_local =
         after.encap.local == before.encap.local && after.chosen_local == before.chosen_local;
     if has_same_local && after.dev == before.dev {
@@ -284,7 +287,9 @@ fn keep_peer_order(before: &TunnelRecord, after: &mut TunnelRecord) {
     if has_same_peers(before, after) && had_remote_end == has_remote_end {
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
-    } else if after.is_mesh() && !link_changes::can_rename_links_while_up(after) {
+    } else if after.has_bridge_port_per_remote_host()
+        && !link_changes::can_rename_links_while_up(after)
+    {
         reorder_peers_to_avoid_renames(before, after);
     }
 }
@@ -345,7 +350,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
         reasons.push(format!("it has no peer {host}"));
     }
 
-    for host in before.absent_hosts() {
+    for host in before.peer_hosts_marked_absent() {
         if after.hosts.iter().all(|kept| kept.name != host.name) {
             let name = escape_and_truncate(&host.name);
             reasons.push(format!("it waits for host `{name}`"));

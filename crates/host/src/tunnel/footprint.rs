@@ -50,7 +50,7 @@ impl Footprint {
             }
         }
 
-        let own_links = record.per_link_records().into_iter().map(|link| link.name);
+        let own_links = record.split_into_record_per_link().into_iter().map(|link| link.name);
         let own_links = own_links.chain([record.name.clone()]);
         let bridge = match &record.bridge {
             Some(name) => links::find(netlink, name).ok()?,
@@ -72,7 +72,7 @@ impl Footprint {
         })
     }
 
-    pub fn can_share_bridge(&self, other: &Self) -> bool {
+    pub fn has_no_bridge_mtu_conflict_with(&self, other: &Self) -> bool {
         let is_same_bridge = self.bridge.is_some() && self.bridge == other.bridge;
         !is_same_bridge || (self.shared_mtus.is_some() && self.shared_mtus == other.shared_mtus)
     }

@@ -32,17 +32,17 @@ pub fn add_group<'a>(
     specs: impl Iterator<Item = &'a TunnelSpec>,
     write_guards: WriteFirewallGuardsFn,
 ) -> BTreeMap<IfName, Result<()>> {
-    let candidates = select_candidates(ctx, specs);
+    let candidates = take_leading_kernel_tunnel_requests(ctx, specs);
     if candidates.len() < 2 {
         return BTreeMap::new();
     }
     // `add` reports an error from before the first change.
-    let mut records = lock_and_add(ctx, &candidates, write_guards).unwrap_or_default();
+    let mut records = lock_and_add_tunnel_batch(ctx, &candidates, write_guards).unwrap_or_default();
 
     // The finished tunnels stay after a signal, so the host must be fitted to them.
-    let ctx = &ctx.ignoring_signals();
+    let ctx = &ctx.clone_ignoring_signals();
     if records.values().any(Result::is_ok) {
-        hosts::note_or_warn(ctx);
+        hosts::record_peer_hosts_of_tunnels_or_warn(ctx);
     }
 
     let _snapshot = ctx.records.take_snapshot();
@@ -51,7 +51,7 @@ pub fn add_group<'a>(
         let result = match records.remove(&spec.name) {
             None => continue,
             Some(Ok(record)) => {
-                super::adapt_host_and_warn(ctx, &spec, &record);
+                super::adapt_mtus_and_forwarding_to_tunnel(ctx, &spec, &record);
                 Ok(())
             }
             Some(Err(error)) => Err(error.with_prefix(&cannot_add_tunnel_error_prefix(&spec))),
@@ -62,7 +62,7 @@ pub fn add_group<'a>(
 }
 
 /// Returns the leading requests for kernel tunnels.
-fn select_candidates<'a>(
+fn take_leading_kernel_tunnel_requests<'a>(
     ctx: &Context,
     specs: impl Iterator<Item = &'a TunnelSpec>,
 ) -> Vec<TunnelSpec> {
@@ -74,7 +74,7 @@ fn select_candidates<'a>(
         .collect()
 }
 
-fn lock_and_add(
+fn lock_and_add_tunnel_batch(
     ctx: &Context,
     candidates: &[TunnelSpec],
     write_guards: WriteFirewallGuardsFn,
@@ -89,7 +89,7 @@ fn lock_and_add(
     let names = Vec::from_iter(candidates.iter().map(|spec| &spec.name));
     let _tunnel_locks = ctx.lock_tunnels(&names)?;
     let (_bridge_locks, bridge_links) = ctx.lock_links(netlink, &bridges)?;
-    let drafts = draft_independent_tunnels(ctx, netlink, candidates)?;
+    let drafts = plan_tunnels_for_one_batch(ctx, netlink, candidates)?;
 
     let mut records = RecordsByName::new();
     let reserved = reserve(ctx, drafts, &mut records)?;
@@ -100,33 +100,40 @@ fn lock_and_add(
     for draft in admitted.by_ref() {
         let write_tables = || {
             if !are_tables_written {
-                lifecycle::write_tables(ctx, &draft.record, write_guards)?;
+                lifecycle::write_firewall_tables_before_install(ctx, &draft.record, write_guards)?;
                 are_tables_written = true;
             }
             Ok(())
         };
         let TunnelDraft { record, steps, .. } = &draft;
-        let creation = lifecycle::create_reserved(ctx, netlink, None, record, steps, write_tables);
+        let creation = lifecycle::run_steps_and_activate_pending_record(
+            ctx,
+            netlink,
+            None,
+            record,
+            steps,
+            write_tables,
+        );
 
         // A bridge that comes with its tunnel has no other port, and so no loop to wait for.
         let bridge_link = record.bridge.as_ref().and_then(|name| bridge_links.get(name));
         let is_overdue = bridge_link.is_some_and(Option::is_some) && Instant::now() >= deadline;
 
         let name = record.name.clone();
-        let result = super::finish_creation(ctx, draft, creation);
+        let result = super::clear_stale_vlans_after_tunnel_creation(ctx, draft, creation);
         let ends_group = is_overdue || result.as_ref().is_err_and(is_interruption);
         records.insert(name, result);
         if ends_group {
             break;
         }
     }
-    cancel_reservations(ctx, admitted.as_slice());
+    delete_records_of_unstarted_tunnels(ctx, admitted.as_slice());
     Ok(records)
 }
 
 /// Stops at the first tunnel that exists, cannot be planned, or may depend on an earlier one. If it
 /// only has to wait for its bridge, the other bridges' tunnels go on.
-fn draft_independent_tunnels(
+fn plan_tunnels_for_one_batch(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     specs: &[TunnelSpec],
@@ -164,7 +171,7 @@ fn draft_independent_tunnels(
         if footprints.iter().any(is_dependent) {
             break;
         }
-        if footprints.iter().all(|other| other.can_share_bridge(&footprint)) {
+        if footprints.iter().all(|other| other.has_no_bridge_mtu_conflict_with(&footprint)) {
             drafts.push(draft);
             footprints.push(footprint);
         } else {
@@ -207,11 +214,19 @@ fn admit(
         // Of two tunnels that close a loop together, the later one is refused.
         let later = Vec::from_iter(waiting.as_slice().iter().map(|draft| &draft.record));
         let record = &draft.record;
-        let admission = lifecycle::check_reservation(ctx, None, record, &later);
+        let admission =
+            lifecycle::recheck_ips_and_loops_of_pending_record(ctx, None, record, &later);
         if admission.is_ok() {
             admitted.push(draft);
         } else {
-            let failure = lifecycle::create_reserved(ctx, netlink, None, record, &[], || admission);
+            let failure = lifecycle::run_steps_and_activate_pending_record(
+                ctx,
+                netlink,
+                None,
+                record,
+                &[],
+                || admission,
+            );
             failures.insert(draft.record.name, failure);
         }
     }
@@ -219,7 +234,7 @@ fn admit(
 }
 
 /// Deletes the records of tunnels for which no step has run.
-fn cancel_reservations(ctx: &Context, drafts: &[TunnelDraft]) {
+fn delete_records_of_unstarted_tunnels(ctx: &Context, drafts: &[TunnelDraft]) {
     let mut bulk_ctx = ctx.clone();
     bulk_ctx.bulk_change.get_or_insert_default();
     for TunnelDraft { record, .. } in drafts {

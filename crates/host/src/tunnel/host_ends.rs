@@ -7,9 +7,9 @@ use std::rc::Rc;
 use super::history_file;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_lookup::peer_paths::find_current_paths;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
 use netpipe_lookup::underlay;
-use netpipe_plan::tunnel_hosts::{HostFinder, LocatedHost, PeerHistory};
+use netpipe_plan::tunnel_hosts::{LocatedHost, PeerHistory, TunnelPeerHostLocator};
 use netpipe_registry::host_endpoints::HostEndpoints;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{TunnelEncapParams, TunnelKind, escape_and_truncate};
@@ -21,7 +21,7 @@ pub(super) struct Hosts {
 }
 
 /// A tunnel's ends as they are now.
-pub(super) struct TunnelEnds {
+pub(super) struct CurrentTunnelEndpoints {
     pub hosts: Vec<LocatedHost>,
     pub moved_local: Option<IpAddr>,
     /// The tunnel's history, with what its record says.
@@ -50,8 +50,8 @@ impl Hosts {
         ctx: &'a Context,
         history: &'a PeerHistory,
         encap: &'a TunnelEncapParams,
-    ) -> HostFinder<'a> {
-        HostFinder {
+    ) -> TunnelPeerHostLocator<'a> {
+        TunnelPeerHostLocator {
             hosts: &self.endpoints,
             history,
             own_name: &ctx.host,
@@ -61,30 +61,39 @@ impl Hosts {
     }
 
     /// Returns `None` for a tunnel that cannot follow hosts, or that a command is working on.
-    pub fn locate(&self, ctx: &Context, record: &TunnelRecord) -> Result<Option<TunnelEnds>> {
+    pub fn locate(
+        &self,
+        ctx: &Context,
+        record: &TunnelRecord,
+    ) -> Result<Option<CurrentTunnelEndpoints>> {
         let is_busy = record.is_unfinished() || record.replaces.is_some();
-        if self.endpoints.is_empty() || is_busy || !record.has_listed_peers() {
+        if self.endpoints.is_empty() || is_busy || !record.is_not_multicast_tunnel() {
             return Ok(None);
         }
 
         let saved = history_file::read(ctx, &record.name)?;
         let finder = self.finder(ctx, &saved, &record.encap);
-        let hosts = finder.locate_hosts(record);
-        let moved_local = self.find_moved_local(ctx, &finder, record)?;
+        let hosts = finder.find_current_addresses_of_peer_hosts(record);
+        let moved_local = self.find_changed_local_endpoint_ip(ctx, &finder, record)?;
 
         let mut history = saved.clone();
         history.remember(&record.hosts);
         let locals = [record.encap.local, moved_local];
         let in_fabric = finder.own_fabric_address();
         history.fabric_locals.extend(in_fabric.filter(|ip| locals.contains(&Some(*ip))));
-        Ok(Some(TunnelEnds { hosts, moved_local, is_history_saved: history == saved, history }))
+        Ok(Some(CurrentTunnelEndpoints {
+            hosts,
+            moved_local,
+            is_history_saved: history == saved,
+            history,
+        }))
     }
 
     /// Finds a new local address in the cases in which the route to the first peer does not give it.
-    fn find_moved_local(
+    fn find_changed_local_endpoint_ip(
         &self,
         ctx: &Context,
-        finder: &HostFinder<'_>,
+        finder: &TunnelPeerHostLocator<'_>,
         record: &TunnelRecord,
     ) -> Result<Option<IpAddr>> {
         let is_own = |ip: &IpAddr| self.own_addresses.contains(ip);
@@ -109,25 +118,25 @@ impl Hosts {
         // The fabric may leave a VPN that is down. A tunnel waits for it.
         let mut moved = record.clone();
         moved.encap.local = local;
-        let keeps_paths =
-            local.is_some() && find_current_paths(netlink, &moved)?.detours.is_empty();
+        let keeps_paths = local.is_some()
+            && compare_recorded_paths_with_routes(netlink, &moved)?.detours.is_empty();
         Ok(local.filter(|_| keeps_paths))
     }
 }
 
-impl TunnelEnds {
-    pub fn have_changed(&self) -> bool {
+impl CurrentTunnelEndpoints {
+    pub fn have_endpoint_ips_changed(&self) -> bool {
         self.moved_local.is_some() || self.hosts.iter().any(LocatedHost::has_changed)
     }
 
     /// Returns whether the record and the history say which hosts the unchanged peers are.
-    pub fn are_noted_in(&self, record: &TunnelRecord) -> bool {
+    pub fn are_peer_hosts_already_recorded(&self, record: &TunnelRecord) -> bool {
         let mut unchanged = self.hosts.iter().filter(|found| !found.has_changed());
         self.is_history_saved && unchanged.all(|found| record.hosts.contains(&found.host))
     }
 
     pub fn has_stale_peer_among(&self, addresses: &[IpAddr]) -> bool {
-        let mut stale = self.hosts.iter().filter_map(LocatedHost::stale_peer);
+        let mut stale = self.hosts.iter().filter_map(LocatedHost::old_peer_ip_if_changed);
         stale.any(|peer| addresses.contains(&peer))
     }
 }
@@ -140,7 +149,7 @@ pub(super) fn describe_stale_ends(ctx: &Context, record: &TunnelRecord) -> Resul
 
     let describe = |found: &LocatedHost| {
         let host = escape_and_truncate(&found.host.name);
-        match (found.stale_peer(), found.new_peer()) {
+        match (found.old_peer_ip_if_changed(), found.new_peer_ip_if_changed()) {
             (Some(old), Some(new)) => {
                 Some(format!("it sends to {old}, but host `{host}` is at {new}"))
             }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_registry::record::format_owner_mark;
-use netpipe_registry::tunnel::{TunnelRecord, parse_name_from_mark};
+use netpipe_registry::tunnel::{TunnelRecord, parse_tunnel_name_from_owner_mark};
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, TunnelEncapParams, escape_and_truncate};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
@@ -31,7 +31,7 @@ pub fn reject_keys_in_use(
     }
     let kernel_tunnels =
         tunnel::list_shared(netlink).or_fail_with(|| "cannot list tunnels".into())?;
-    let records = ctx.registry()?.shared_tunnels()?;
+    let records = ctx.registry()?.cached_tunnel_records()?;
     encaps.iter().try_for_each(|encap| {
         reject_key_in_use(ctx, &kernel_tunnels, &records, tunnel_record, encap)
     })
@@ -50,7 +50,7 @@ fn reject_key_in_use(
     let mut versions = vec![tunnel_record];
     for stored in records {
         if is_replaced(stored) {
-            versions.extend(stored.current_and_replaced());
+            versions.extend(stored.this_and_replaced_tunnel_record());
         }
     }
     let is_link_of_tunnel = |link: &str| versions.iter().any(|record| record.has_link(link));
@@ -123,7 +123,7 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
 pub fn is_tunnel_mark_of_this_host(ctx: &Context, alias: Option<&str>) -> Result<bool> {
     let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
     let mark_suffix = alias.and_then(|alias| alias.strip_prefix(mark_prefix.as_str()));
-    Ok(mark_suffix.and_then(parse_name_from_mark).is_some())
+    Ok(mark_suffix.and_then(parse_tunnel_name_from_owner_mark).is_some())
 }
 
 /// Returns whether a tunnel link has the alias that netpipe gives to this host's tunnels, but
@@ -133,10 +133,10 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         return Ok(false);
     }
 
-    let records = ctx.registry()?.shared_tunnels()?;
+    let records = ctx.registry()?.cached_tunnel_records()?;
     Ok(!records
         .iter()
-        .flat_map(TunnelRecord::current_and_replaced)
+        .flat_map(TunnelRecord::this_and_replaced_tunnel_record)
         .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
@@ -171,7 +171,9 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     let host_netns = Netns::current().ok()?;
     let search_netns = |path: PathBuf| {
         let netns = Netns::open(&path).ok()?;
-        let search_result = netns.run_inside(|| find_moved_tunnel(encap, &host_netns)).ok()?;
+        let search_result = netns
+            .run_inside(|| find_conflicting_tunnel_moved_from_host(encap, &host_netns))
+            .ok()?;
         Some((path, search_result?.link.name))
     };
 
@@ -180,7 +182,10 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     })
 }
 
-fn find_moved_tunnel(encap: &TunnelEncapParams, host_netns: &Netns) -> Option<KernelTunnel> {
+fn find_conflicting_tunnel_moved_from_host(
+    encap: &TunnelEncapParams,
+    host_netns: &Netns,
+) -> Option<KernelTunnel> {
     let mut netlink = NetlinkSocket::open().ok()?;
     let tunnels = tunnel::list(&mut netlink).ok()?;
     tunnels.into_iter().find(|candidate| {

@@ -34,9 +34,12 @@ pub use delete_together::delete_together;
 pub use draft::predict_record;
 pub use dry_run::{dry_run_add, dry_run_delete};
 pub use group::add_group;
-pub use named_options::{has_named_options, keep_unnamed_options};
+pub use named_options::{keep_unnamed_options, tunnel_matches_all_given_options};
 pub use peer::{add as add_peer, delete as delete_peer, list as list_peers};
-pub use reconcile::{find_awaited_bridge, find_drift, is_local_address_missing, is_table_outdated};
+pub use reconcile::{
+    find_drift, find_missing_foreign_bridge_of_tunnel, is_local_address_missing,
+    is_tunnel_nftables_table_outdated,
+};
 pub use unrecorded::{adopt_unrecorded, delete_own_unrecorded_tunnel, list_unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
@@ -63,7 +66,7 @@ pub enum ExistingTunnelPolicy {
 }
 
 impl ExistingTunnelPolicy {
-    pub fn ignore_if(is_replaced: bool) -> Self {
+    pub fn ignore_existing_tunnel_if_replaced(is_replaced: bool) -> Self {
         if is_replaced { Self::Ignore } else { Self::Respect }
     }
 }
@@ -122,8 +125,8 @@ pub fn add(
         lock_and_add(ctx, spec, *is_ovs, write_guards)
     })?;
 
-    adapt_host_and_warn(ctx, spec, &outcome.record);
-    hosts::note_or_warn(ctx);
+    adapt_mtus_and_forwarding_to_tunnel(ctx, spec, &outcome.record);
+    hosts::record_peer_hosts_of_tunnels_or_warn(ctx);
     Ok(outcome)
 }
 
@@ -159,7 +162,7 @@ fn lock_and_add(
         planned_bridge,
     )?;
     let previous_record = None;
-    let creation = lifecycle::install_with_firewall_guards(
+    let creation = lifecycle::install_after_writing_firewall_rules(
         ctx,
         &mut netlink,
         previous_record,
@@ -167,11 +170,14 @@ fn lock_and_add(
         &tunnel_draft.steps,
         write_guards,
     );
-    Ok(TunnelAddOutcome { record: finish_creation(ctx, tunnel_draft, creation)?, changed: true })
+    Ok(TunnelAddOutcome {
+        record: clear_stale_vlans_after_tunnel_creation(ctx, tunnel_draft, creation)?,
+        changed: true,
+    })
 }
 
 /// Completes the `creation` of a new tunnel, or its error, while its locks are still held.
-fn finish_creation(
+fn clear_stale_vlans_after_tunnel_creation(
     ctx: &Context,
     tunnel_draft: draft::TunnelDraft,
     creation: Result<TunnelRecord>,
@@ -192,14 +198,14 @@ fn finish_creation(
 }
 
 /// Fits the host to an added tunnel. The caller must hold no lock.
-fn adapt_host_and_warn(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
+fn adapt_mtus_and_forwarding_to_tunnel(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     port_mtu::lower_attachment_mtus(ctx, record);
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
     warn_of_firewall_and_networkd(ctx, spec, record);
 }
 
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
-    tunnel_firewall::warn_if_unsupported(ctx, record);
+    tunnel_firewall::warn_if_kernel_cannot_filter_vxlan_peers(ctx, record);
     if !spec.routes.is_empty() {
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
@@ -218,7 +224,7 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
         let name = spec.name.as_str();
         collector.check_tunnel(name, &record.encap, &record.peers)?;
         for subnet in &spec.routes {
-            collector.check_routed_subnet(name, *subnet)?;
+            collector.collect_rules_blocking_routed_subnet(name, *subnet)?;
         }
         if let Some(bridge) = &spec.bridge
             && !record.ovs
@@ -296,7 +302,7 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
 /// failed.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     with_error_context(&cannot_remove_tunnel_error_prefix(name), || {
-        let _link_changes_lock = ctx.lock_link_changes()?;
+        let _link_changes_lock = ctx.lock_bridge_and_tunnel_changes()?;
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };
@@ -329,7 +335,7 @@ fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>
 
     let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
     check_removal_keeps_host_online(ctx, &record)?;
-    let marked_record = record.with_lifecycle(record.lifecycle().to_leaving());
+    let marked_record = record.with_lifecycle(record.lifecycle().with_removal_flag_set());
     ctx.registry()?.update_record(&record, &marked_record)?;
     Ok(Some(marked_record))
 }
@@ -341,7 +347,7 @@ fn check_removal_keeps_host_online(ctx: &Context, record: &TunnelRecord) -> Resu
         return Ok(());
     }
     let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, record)?;
-    bridge::host_paths::check_steps(ctx, &steps)
+    bridge::host_paths::reject_steps_that_cut_host_off(ctx, &steps)
 }
 
 /// Removes the links and the record of a tunnel that is marked for removal, unless a repair has
@@ -419,10 +425,14 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
     });
 
     let mut entries = Vec::new();
-    for record in ctx.registry()?.tunnel_record_results()? {
+    for record in ctx.registry()?.list_tunnels_with_decode_errors()? {
         match record {
             Ok(record) => {
-                entries.push(take_links_of_record(record, &mut kernel_tunnels, &mut ports));
+                entries.push(extract_tunnel_links_into_list_entry(
+                    record,
+                    &mut kernel_tunnels,
+                    &mut ports,
+                ));
             }
             Err((_, error)) => ctx.warn(error.to_string()),
         }
@@ -443,12 +453,12 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
 }
 
 /// Removes a recorded tunnel's links from `kernel_tunnels` and `ports`, and returns its list entry.
-fn take_links_of_record(
+fn extract_tunnel_links_into_list_entry(
     record: TunnelRecord,
     kernel_tunnels: &mut Vec<KernelTunnel>,
     ports: &mut Vec<OvsTunnelPort>,
 ) -> TunnelListEntry {
-    let link_records = record.per_link_records();
+    let link_records = record.split_into_record_per_link();
     // A kernel link is recognised by the alias that netpipe gave it. An Open vSwitch port must be
     // netpipe's (`owned`), and have one of the record's names.
     let is_recorded_link = |tunnel: &mut KernelTunnel| {
@@ -503,7 +513,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
 /// Fails if `name` is a secondary link of a tunnel that has one link per peer (a mesh). Such a link
 /// may be changed only by a command that names the whole tunnel.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
-    let tunnels = ctx.registry()?.shared_tunnels()?;
+    let tunnels = ctx.registry()?.cached_tunnel_records()?;
     let mesh_record =
         tunnels.iter().find(|record| record.name != *name && record.has_link(name.as_str()));
     let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {

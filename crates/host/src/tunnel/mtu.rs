@@ -8,10 +8,11 @@ use crate::bridge::mtu::{BridgeMtuSnapshot, check_mtu_allows_ipv6};
 use crate::bridge::{addresses, mtu_limits, mtu_refit};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_lookup::peer_paths::find_current_paths;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
 use netpipe_lookup::underlay::{self, UnderlayInterface};
 use netpipe_plan::mtu::tunnel::{
-    choose_tunnel_mtu, is_unfragmentable_ip6gretap, max_unfragmented_mtu, tunnel_to_limit,
+    choose_tunnel_mtu, is_unfragmentable_ip6gretap, max_unfragmented_mtu,
+    tunnel_record_to_mtu_limit,
 };
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, Mtu, TunnelKind, escape_and_truncate};
@@ -51,7 +52,7 @@ pub(super) fn choose_for_new_tunnel(
     let bridge = mtu_refit::read_bridge_of_tunnel(ctx, record)?;
     let limits = bridge.as_ref().map_or_default(BridgeMtuSnapshot::to_limits);
     if let Some(name) = &record.bridge {
-        mtu_limits::reject_wide_port(&limits, name, requested_mtu)?;
+        mtu_limits::reject_port_raising_foreign_bridge_mtu(&limits, name, requested_mtu)?;
     }
     record.own_mtu = Some(requested_mtu.is_some());
     record.mtu = choose_tunnel_mtu(&limits, record, underlay_interface.mtu, requested_mtu);
@@ -81,10 +82,14 @@ pub(super) fn choose_for_new_tunnel(
     }
 
     if let Some((name, bridge)) = record.bridge.clone().zip(bridge) {
-        mtu_refit::fit_tunnel_to_bridge(ctx, &bridge, record)?;
-        reject_narrow_link(ctx, &bridge, record)?;
+        mtu_refit::fit_tunnel_record_mtu_to_bridge(ctx, &bridge, record)?;
+        reject_tunnel_lowering_fixed_bridge_mtu(ctx, &bridge, record)?;
         if record.port_mtu() < IPV6_MIN_MTU {
-            check_mtu_allows_ipv6(&name, &addresses::list_current(ctx, &name)?, record.port_mtu())?;
+            check_mtu_allows_ipv6(
+                &name,
+                &addresses::list_bridge_ips_in_kernel(ctx, &name)?,
+                record.port_mtu(),
+            )?;
         }
     }
 
@@ -93,35 +98,37 @@ pub(super) fn choose_for_new_tunnel(
 }
 
 /// Fails if the tunnel's link cannot be as wide as a bridge that must keep its MTU.
-fn reject_narrow_link(
+fn reject_tunnel_lowering_fixed_bridge_mtu(
     ctx: &Context,
     bridge: &BridgeMtuSnapshot,
     record: &TunnelRecord,
 ) -> Result<()> {
-    if !tunnel_to_limit(record).is_rigid {
+    if !tunnel_record_to_mtu_limit(record).is_rigid {
         return Ok(());
     }
-    bridge.reject_narrow_port(ctx, "a VXLAN tunnel with --dev", record.mtu).map_err(|error| {
-        // Lowering the bridge that carries the tunnel would only lower the tunnel further.
-        if record.dev == record.bridge {
-            error.replace_hints(mtu_refit::RIGID_TUNNEL_ADVICE)
-        } else {
-            error.with_hint(format!("or {}", mtu_refit::RIGID_TUNNEL_ADVICE))
-        }
-    })
+    bridge
+        .reject_port_lowering_protected_bridge_mtu(ctx, "a VXLAN tunnel with --dev", record.mtu)
+        .map_err(|error| {
+            // Lowering the bridge that carries the tunnel would only lower the tunnel further.
+            if record.dev == record.bridge {
+                error.replace_hints(mtu_refit::RIGID_TUNNEL_ADVICE)
+            } else {
+                error.with_hint(format!("or {}", mtu_refit::RIGID_TUNNEL_ADVICE))
+            }
+        })
 }
 
 /// Returns the record with a link MTU that suits its bridge now. Fails if plugging the link in would
 /// lower a bridge that must keep its MTU.
-pub(super) fn with_port_fitted_to_bridge(
+pub(super) fn build_record_with_mtu_fitted_to_bridge(
     ctx: &Context,
     record: &TunnelRecord,
 ) -> Result<TunnelRecord> {
     let mut fitted = record.clone();
     if let Some(bridge) = mtu_refit::read_bridge_of_tunnel(ctx, record)? {
-        mtu_refit::fit_tunnel_to_bridge(ctx, &bridge, &mut fitted)?;
+        mtu_refit::fit_tunnel_record_mtu_to_bridge(ctx, &bridge, &mut fitted)?;
         if !bridge.ports.iter().any(|port| record.has_link(&port.name)) {
-            reject_narrow_link(ctx, &bridge, &fitted)?;
+            reject_tunnel_lowering_fixed_bridge_mtu(ctx, &bridge, &fitted)?;
         }
     }
     Ok(fitted)
@@ -129,7 +136,7 @@ pub(super) fn with_port_fitted_to_bridge(
 
 /// Returns the record with an MTU that fits today's paths, if nobody has requested one and all links
 /// are to be created anew. Keeps the MTU while a path is missing or leaves through another interface.
-pub(super) fn choose_again_if_links_missing(
+pub(super) fn recompute_mtu_if_all_links_missing(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -144,7 +151,7 @@ pub(super) fn choose_again_if_links_missing(
         || record
             .remotes()
             .any(|host| underlay::resolve_for_tunnel_peer(netlink, record, host).is_err())
-        || !find_current_paths(netlink, record)?.detours.is_empty()
+        || !compare_recorded_paths_with_routes(netlink, record)?.detours.is_empty()
     {
         return Ok(record.clone());
     }
@@ -192,7 +199,7 @@ pub(super) fn fit_record_to_path_mtu(
     record.asked_mtu.get_or_insert(before.mtu);
     record.mtu = max_mtu;
     require_minimum_mtu(record, &underlay_interface)?;
-    *record = with_port_fitted_to_bridge(ctx, record)?;
+    *record = build_record_with_mtu_fitted_to_bridge(ctx, record)?;
     larger_port_mtu_warning(ctx, netlink, record, &underlay_interface)
 }
 

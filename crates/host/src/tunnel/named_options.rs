@@ -19,13 +19,13 @@ pub fn keep_unnamed_options(
 ) -> Result<TunnelSpec> {
     let encap = &record.encap;
     let mut spec = named.clone();
-    keep_destinations(record, &mut spec);
+    fill_in_recorded_remotes_or_group(record, &mut spec);
 
     spec.local = spec.local.or(encap.local.filter(|_| record.chosen_local.is_none()));
     spec.dev = spec.dev.or_else(|| record.dev.clone());
     spec.ttl = spec.ttl.or(Some(encap.ttl));
     spec.tos = spec.tos.or(Some(encap.tos));
-    if spec.mtu.is_none() && has_own_mtu(ctx, record)? {
+    if spec.mtu.is_none() && has_user_chosen_mtu(ctx, record)? {
         spec.mtu = Some(Mtu(record.asked_mtu.unwrap_or(record.mtu)));
     }
 
@@ -66,7 +66,7 @@ pub fn keep_unnamed_options(
     Ok(validated.spec)
 }
 
-fn keep_destinations(record: &TunnelRecord, spec: &mut TunnelSpec) {
+fn fill_in_recorded_remotes_or_group(record: &TunnelRecord, spec: &mut TunnelSpec) {
     if spec.remote.is_some() {
         return;
     }
@@ -79,13 +79,13 @@ fn keep_destinations(record: &TunnelRecord, spec: &mut TunnelSpec) {
     let displaces_peers = spec.group.is_some() && group.is_none();
     if spec.peers.is_empty() && !displaces_peers {
         spec.peers.clone_from(&record.peers);
-        spec.hosts.extend(record.absent_hosts().cloned());
+        spec.hosts.extend(record.peer_hosts_marked_absent().cloned());
     }
 }
 
 /// Returns whether the user chose the MTU. If the record does not say, any MTU that netpipe would
 /// not choose now counts as the user's.
-fn has_own_mtu(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
+fn has_user_chosen_mtu(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
     if record.ovs {
         return Ok(false);
     }
@@ -97,7 +97,7 @@ fn has_own_mtu(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
 }
 
 /// Returns whether the tunnel has the value of each option that `spec` names.
-pub fn has_named_options(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+pub fn tunnel_matches_all_given_options(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
     let remotes = BTreeSet::from_iter(spec.remotes().chain(spec.group));
     draft::check_matches_request(record, spec).is_ok()
         && remotes == BTreeSet::from_iter(record.remotes())

@@ -15,7 +15,7 @@ use crate::ownership;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};
-use netpipe_lookup::peer_paths::find_current_paths;
+use netpipe_lookup::peer_paths::compare_recorded_paths_with_routes;
 use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
 use netpipe_plan::link_kind::ovs as plan;
@@ -60,7 +60,7 @@ pub struct OvsTunnelPort {
 }
 
 /// Plans creating or updating the tunnel's Open vSwitch ports, as
-/// `plan::tunnel::converge_all_links_steps` does for kernel links.
+/// `plan::tunnel::plan_converging_all_tunnel_links` does for kernel links.
 pub(super) fn plan_create_or_update_ports(
     ctx: &Context,
     old_record: &TunnelRecord,
@@ -73,12 +73,12 @@ pub(super) fn plan_create_or_update_ports(
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, bridge_name)?;
 
-    let mut steps = plan_missing_bridge(ctx, &bridge)?;
-    steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
+    let mut steps = save_bridge_owner_and_plan_creation(ctx, &bridge)?;
+    steps.extend(plan_setting_half_created_bridge_up(ctx, &bridge)?);
 
     // Look up the port that has each link's name. With `Ignore`, the tunnel is being replaced, so
     // every port counts as missing.
-    let tunnel_links = record.per_link_records();
+    let tunnel_links = record.split_into_record_per_link();
     let mut client = ctx.connect_ovsdb()?;
     let mut existing_ports = Vec::new();
     for link in &tunnel_links {
@@ -143,7 +143,7 @@ impl PortPlanner<'_> {
 
         let mut desired = self.desired_config(link, row.access_or_trunk_vlan());
         // Keep an existing `protected` flag, unless netpipe set it because the old tunnel was a mesh.
-        if row.protected && !self.old_record.is_mesh() {
+        if row.protected && !self.old_record.has_bridge_port_per_remote_host() {
             desired.protected = true;
         }
         keep_existing_options(&mut desired, row, link.encap.kind);
@@ -166,13 +166,13 @@ impl PortPlanner<'_> {
         current_mode: Option<PortVlanMode>,
     ) -> OvsPortConfig {
         OvsPortConfig {
-            vlan: OvsPortVlans::for_uplink(desired_port_vlan(
+            vlan: OvsPortVlans::given_vlan_mode_or_all_vlans(desired_port_vlan(
                 self.old_record,
                 self.record,
                 current_mode,
             )),
             // Protected ports do not forward to each other, which prevents loops in a mesh.
-            protected: self.record.is_mesh(),
+            protected: self.record.has_bridge_port_per_remote_host(),
             ..build_port_config(link, self.bridge_name)
         }
     }
@@ -188,13 +188,13 @@ fn reject_link_with_port_name(
     if existing_policy == ExistingTunnelPolicy::Respect
         && let Some(foreign_link) = same_named_link
     {
-        return Err(underlay::foreign_link_error(&foreign_link));
+        return Err(underlay::link_name_taken_by_non_tunnel_error(&foreign_link));
     }
     Ok(())
 }
 
-fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
-    ownership::admit_ovs_bridge(ctx, bridge)?;
+fn save_bridge_owner_and_plan_creation(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
+    ownership::save_ovs_bridge_owner_or_reject_awaited(ctx, bridge)?;
     if bridge.row.is_some() {
         return Ok(Vec::new());
     }
@@ -208,7 +208,7 @@ fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
 
 /// Plans disabling `accept_ra` on an automatically created bridge and setting it up, if a killed
 /// command left the bridge down.
-fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
+fn plan_setting_half_created_bridge_up(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     let (Some(bridge_row), Some(link)) = (&bridge.row, &bridge.link) else {
         return Ok(Vec::new());
@@ -221,7 +221,7 @@ fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<S
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
     let mut steps: Vec<_> =
         disable_accept_ra_step(name, accept_ra.as_deref()).into_iter().collect();
-    steps.push(Step::new_link_up(NetnsSide::Host, name));
+    steps.push(Step::build_link_up_step(NetnsSide::Host, name));
     Ok(steps)
 }
 
@@ -246,7 +246,7 @@ fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPort
     OvsPortConfig {
         kind: Some(interface.kind),
         options: interface.options,
-        vlan: OvsPortVlans::for_uplink(port_row.access_or_trunk_vlan()),
+        vlan: OvsPortVlans::given_vlan_mode_or_all_vlans(port_row.access_or_trunk_vlan()),
         protected: port_row.protected,
         ..port.clone()
     }
@@ -293,8 +293,9 @@ fn desired_trunk(
     // Take the old record's VLANs out of the port's, which leaves someone else's. Then add the new
     // record's.
     let current_vlans = current_mode.map_or_default(PortVlans::from);
-    let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
-    let merged_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
+    let unrecorded_vlans =
+        old_record.vlans.port_vlans_with_edits_reverted(current_vlans, default_pvid);
+    let merged_vlans = record.vlans.port_vlans_with_edits_applied(unrecorded_vlans, default_pvid);
 
     let trunk = merged_vlans.as_trunk().or_else(|| record.vlans.as_trunk())?;
     Some(PortVlanMode::Trunk(trunk))
@@ -418,13 +419,14 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         return Ok(Vec::new());
     }
 
-    let mut steps =
-        Vec::from_iter(record.per_link_records().iter().map(|link| plan_port_deletion(ctx, link)));
+    let mut steps = Vec::from_iter(
+        record.split_into_record_per_link().iter().map(|link| plan_port_deletion(ctx, link)),
+    );
 
     // If no attachment uses the bridge, try deleting it too. The step's `mark` and `only_unused`
     // restrict that to an automatically created bridge without ports or addresses.
     if let Some(bridge) = &record.bridge
-        && !ctx.registry()?.link_is_used(bridge)?
+        && !ctx.registry()?.is_link_used_by_attachment(bridge)?
     {
         steps.push(Step::Ovs(OvsStep::DelBridge {
             db: ctx.ovsdb_address(),
@@ -450,7 +452,7 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
 
 pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
     let (problem, hint) = match spec {
-        _ if spec.first_destination().is_none() => {
+        _ if spec.remote_ip_or_absent_host_fallback().is_none() => {
             ("needs --remote", "specify the other host's address")
         }
         TunnelSpec { dev: Some(_), .. } => {
@@ -549,7 +551,7 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
         let is_unrecorded = port.owned
             && !stored_records
                 .iter()
-                .flat_map(TunnelRecord::current_and_replaced)
+                .flat_map(TunnelRecord::this_and_replaced_tunnel_record)
                 .any(|record| record.has_link(&port.name));
         if !is_unrecorded {
             continue;
@@ -587,7 +589,8 @@ fn build_record_from_port(
         record.chosen_local = path.and_then(|path| path.local);
         record.encap.local = record.chosen_local;
     }
-    record.paths = find_current_paths(&mut ctx.open_host_netlink()?, &record)?.paths;
+    record.paths =
+        compare_recorded_paths_with_routes(&mut ctx.open_host_netlink()?, &record)?.paths;
     Ok(record)
 }
 
@@ -596,7 +599,7 @@ pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     if ctx.registry()?.tunnel(name)?.is_none()
         && let Some(record) = super::find(ctx, name)?
     {
-        ctx.registry()?.adopt_ovs_tunnel(&record)?;
+        ctx.registry()?.create_record_for_legacy_ovs_tunnel(&record)?;
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::with_error_context;
 use netpipe_lookup::underlay;
-use netpipe_plan::tunnel_hosts::NamedPeer;
+use netpipe_plan::tunnel_hosts::UserSpecifiedTunnelPeer;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelHost, TunnelKind, check_tunnel_endpoint};
 
@@ -40,7 +40,7 @@ pub struct TunnelPeer {
 pub fn add(
     ctx: &Context,
     name: &IfName,
-    peer: &NamedPeer,
+    peer: &UserSpecifiedTunnelPeer,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
     let peer_ip = peer.peer().unwrap_or(peer.named);
@@ -58,7 +58,7 @@ pub fn add(
             TunnelAmendment::new(ctx, record, after)
         })?;
 
-        super::hosts::note_or_warn(ctx);
+        super::hosts::record_peer_hosts_of_tunnels_or_warn(ctx);
         crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
             collector.check_tunnel(name.as_str(), &outcome.record.encap, &[peer_ip])
         });
@@ -101,7 +101,7 @@ fn with_next_peer_as_remote(record: &TunnelRecord, leaving_ip: IpAddr) -> Option
     let mut after = record.clone();
     after.encap.remote = Some(after.peers.remove(0));
     after.paths.retain(|path| path.peer != leaving_ip);
-    after.settle_hosts();
+    after.prune_hosts_and_set_record_version();
     Some(after)
 }
 
@@ -128,7 +128,7 @@ fn remove_additional_peer(
             after.hosts.retain(|host| host.address != peer_ip);
             existed |= after.hosts != record.hosts;
         }
-        if record.is_waiting() && after.hosts.is_empty() {
+        if record.is_waiting_for_absent_hosts() && after.hosts.is_empty() {
             return Err(cannot_remove_remote_error(name));
         }
         let mut change = TunnelAmendment::new(ctx, record, after)?;
@@ -158,9 +158,9 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
         host,
         is_default: Some(host) == record.encap.remote,
         is_live: live_peers.contains(&host),
-        follows: record.host_at(host).cloned(),
+        follows: record.find_host_by_peer_address(host).cloned(),
     });
-    let absent = record.absent_hosts().map(|host| TunnelPeer {
+    let absent = record.peer_hosts_marked_absent().map(|host| TunnelPeer {
         host: host.address,
         is_default: false,
         is_live: false,
@@ -171,7 +171,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
 
 /// Fails if the tunnel cannot have several peers, which needs VXLAN or a bridge.
 fn check_supports_peers(record: &TunnelRecord) -> Result<()> {
-    if record.is_waiting() {
+    if record.is_waiting_for_absent_hosts() {
         return Ok(());
     }
     let has_bridge = record.bridge.is_some();

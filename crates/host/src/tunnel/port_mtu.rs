@@ -4,7 +4,7 @@
 use crate::bridge::mtu::{BridgeMtuSnapshot, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_plan::mtu::resize_record;
+use netpipe_plan::mtu::record_with_new_mtu;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, join_with_commas};
@@ -74,7 +74,8 @@ fn list_attachments_to_lower(
     tunnel: &TunnelRecord,
     bridge: &IfName,
 ) -> Result<Option<(BridgeMtuSnapshot, ResizedAttachments)>> {
-    let Some(bridge_mtus) = BridgeMtuSnapshot::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+    let Some(bridge_mtus) =
+        BridgeMtuSnapshot::read_mtus_using_given_ovsdb(ctx, bridge, tunnel.ovs_db.as_ref())?
     else {
         return Ok(None);
     };
@@ -82,8 +83,8 @@ fn list_attachments_to_lower(
 
     let mut to_lower = Vec::new();
     for record in ctx.registry()?.attachments_on_link(bridge)? {
-        let mtu = record.mtu.min(limits.narrowest_tunnel(record.access_vlan()));
-        let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
+        let mtu = record.mtu.min(limits.lowest_tunnel_mtu_for_vlan(record.access_vlan()));
+        let port_mtu = record_with_new_mtu(&limits, &record, mtu).port_mtu();
         if mtu < record.mtu || port_mtu < record.port_mtu() {
             to_lower.push((record, mtu));
         }
@@ -95,7 +96,7 @@ fn list_attachments_to_lower(
 /// [`lower_attachment_mtus`], the caller must hold no bridge or tunnel lock, and a failure is only
 /// a warning.
 pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
-    for record in tunnel.current_and_replaced() {
+    for record in tunnel.this_and_replaced_tunnel_record() {
         let Some(bridge) = &record.bridge else {
             continue;
         };
@@ -111,7 +112,8 @@ pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
 
 /// Recomputes the MTU of the ports of `bridge` that have the MTU of `tunnel`.
 fn raise_mtus_on_bridge(ctx: &Context, tunnel: &TunnelRecord, bridge: &IfName) -> Result<()> {
-    let Some(bridge_mtus) = BridgeMtuSnapshot::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+    let Some(bridge_mtus) =
+        BridgeMtuSnapshot::read_mtus_using_given_ovsdb(ctx, bridge, tunnel.ovs_db.as_ref())?
     else {
         return Ok(());
     };

@@ -12,14 +12,14 @@ use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::bridge::{host_paths, ovs_bridge, vlan_filtering};
 use crate::lifecycle::{self, HostLifecycleRecord};
 use crate::loop_detection::LoopCheck;
-use crate::ownership::{self, AwaitedLink};
+use crate::ownership::{self, UnavailableForeignLink};
 use crate::tunnel_firewall;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::describe_drift_fixed_by_step;
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_lookup::peer_paths::{Detour, find_current_paths};
+use netpipe_lookup::peer_paths::{Detour, compare_recorded_paths_with_routes};
 use netpipe_lookup::underlay::{self, SourceAddressStatus};
 use netpipe_plan::{HostIpConfigStep, Step, tunnel as plan};
 use netpipe_registry::lifecycle::RecordLifecycle;
@@ -48,7 +48,7 @@ pub(super) fn plan_converge_to_record(
     } else {
         let states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
         let bridge = states.first().and_then(|state| state.bridge.as_ref());
-        admit_linux_bridge(ctx, record, bridge)?;
+        save_tunnel_bridge_owner_or_reject_awaited(ctx, record, bridge)?;
         // Filtering went off beneath a plugged-in trunk on purpose. A bridge that its manager has just
         // created again has merely lost it.
         if let Some(bridge) = bridge
@@ -58,20 +58,20 @@ pub(super) fn plan_converge_to_record(
         {
             vlan_filtering::require_enabled_if_foreign(netlink, bridge)?;
         }
-        Ok(plan::converge_all_links_steps(old_record, record, &states))
+        Ok(plan::plan_converging_all_tunnel_links(old_record, record, &states))
     }
 }
 
 /// Fails if the tunnel's plan would create a foreign bridge.
-pub(super) fn admit_linux_bridge(
+pub(super) fn save_tunnel_bridge_owner_or_reject_awaited(
     ctx: &Context,
     record: &TunnelRecord,
     bridge: Option<&Link>,
 ) -> Result<()> {
     match (&record.bridge, bridge) {
         (None, _) => Ok(()),
-        (Some(name), None) => ownership::check_may_create(ctx, name),
-        (Some(_), Some(bridge)) => ownership::note_link(ctx, bridge),
+        (Some(name), None) => ownership::claim_link_name_unless_foreign_awaited(ctx, name),
+        (Some(_), Some(bridge)) => ownership::detect_and_save_link_owner(ctx, bridge),
     }
 }
 
@@ -97,7 +97,7 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     // The command that is changing the tunnel may still be running. Wait for its lock, then read
     // the record again.
     if has_pending_change(record)
-        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
+        && let Ok(_link_changes_lock) = ctx.lock_bridge_and_tunnel_changes()
     {
         return match ctx.registry()?.tunnel(&record.name)? {
             Some(current_record) => describe_drift(ctx, &current_record),
@@ -108,7 +108,10 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
 }
 
 /// Returns the wait of a finished tunnel whose foreign bridge is missing.
-pub fn find_awaited_bridge(ctx: &Context, record: &TunnelRecord) -> Result<Option<AwaitedLink>> {
+pub fn find_missing_foreign_bridge_of_tunnel(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<Option<UnavailableForeignLink>> {
     let Some(bridge) = &record.bridge else {
         return Ok(None);
     };
@@ -119,7 +122,7 @@ pub fn find_awaited_bridge(ctx: &Context, record: &TunnelRecord) -> Result<Optio
         return Ok(None);
     }
 
-    let awaited = ownership::find_wait_for_missing(ctx, bridge)?;
+    let awaited = ownership::find_awaited_link_if_saved_as_foreign(ctx, bridge)?;
     // A bridge of Open vSwitch has no link while ovs-vswitchd is stopped.
     let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
     if awaited.is_some() && record.ovs && ovs_bridge::exists(&tunnel_ctx, bridge)? {
@@ -141,7 +144,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     }
 
     let mut problems = super::host_ends::describe_stale_ends(ctx, record)?;
-    if !record.is_waiting() {
+    if !record.is_waiting_for_absent_hosts() {
         problems.extend(describe_drift_of_links(ctx, record)?);
     }
     Ok(problems)
@@ -155,18 +158,20 @@ fn describe_drift_of_links(ctx: &Context, record: &TunnelRecord) -> Result<Vec<S
     // it lacks.
     if problems.is_empty() {
         problems = describe_missing_settings(ctx, &mut netlink, record)?;
-        problems.extend(crate::bridge::mtu_refit::describe_narrow_tunnel_port(ctx, record)?);
+        problems
+            .extend(crate::bridge::mtu_refit::describe_tunnel_lowering_bridge_mtu(ctx, record)?);
     }
 
     problems.extend(address_drift::describe_dad_failures(&mut netlink, name, &record.addresses)?);
 
-    let current = find_current_paths(&mut netlink, record)?;
-    let is_recorded =
-        |path: &&PeerPath| record.path_to(path.peer).is_some_and(|old| old.links == path.links);
+    let current = compare_recorded_paths_with_routes(&mut netlink, record)?;
+    let is_recorded = |path: &&PeerPath| {
+        record.allowed_egress_path_to_peer(path.peer).is_some_and(|old| old.links == path.links)
+    };
     if let Some(path) = current.paths.iter().find(|path| !is_recorded(path)) {
         problems.push(format!("its record lacks the interface that leads to {}", path.peer));
     }
-    problems.extend(current.detours.first().map(format_detour));
+    problems.extend(current.detours.first().map(describe_peer_routed_via_wrong_link));
     let record = &TunnelRecord { paths: current.paths, ..record.clone() };
 
     // Compare the address from which the tunnel sends with the host's addresses now. The host may
@@ -212,7 +217,7 @@ fn describe_broken_links(
 
     let kernel_states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
     let mut problems = Vec::new();
-    for (link, kernel_state) in record.per_link_records().iter().zip(&kernel_states) {
+    for (link, kernel_state) in record.split_into_record_per_link().iter().zip(&kernel_states) {
         if plan::link_matches_record(link, kernel_state) {
             continue;
         }
@@ -225,7 +230,7 @@ fn describe_broken_links(
     Ok(problems)
 }
 
-fn format_detour(detour: &Detour) -> String {
+fn describe_peer_routed_via_wrong_link(detour: &Detour) -> String {
     let Detour { peer, route_link, recorded_links } = detour;
     let expected = if recorded_links.is_empty() {
         "the network of the tunnel's address".into()
@@ -270,7 +275,7 @@ impl HostLifecycleRecord for TunnelRecord {
     }
 
     fn check_reserved(&self, ctx: &Context, later: &[&Self]) -> Result<()> {
-        crate::recorded_loops::check_tunnel_ahead_of(ctx, None, self, later)
+        crate::recorded_loops::reject_loop_ignoring_later_tunnels(ctx, None, self, later)
     }
 
     fn prepare_install(&self, ctx: &Context) -> Result<()> {
@@ -285,12 +290,12 @@ impl HostLifecycleRecord for TunnelRecord {
         executor: &mut Executor<'_>,
         is_new: bool,
     ) -> Result<()> {
-        match self.bridge.as_ref().filter(|_| !self.is_waiting()) {
+        match self.bridge.as_ref().filter(|_| !self.is_waiting_for_absent_hosts()) {
             Some(bridge) => apply_port_vlans_and_probe_for_loop(
                 ctx,
                 executor,
                 bridge,
-                LoopCheck::probe_if(is_new),
+                LoopCheck::select_probe_mode_if_loop_possible(is_new),
             ),
             None => Ok(()),
         }
@@ -321,13 +326,13 @@ impl HostLifecycleRecord for TunnelRecord {
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge_lock = lock_bridge_if_any(ctx, self.bridge.as_ref())?;
         // Update the record first, so that the links are recreated with the host's present address.
-        let resized = super::mtu::choose_again_if_links_missing(ctx, netlink, self)?;
+        let resized = super::mtu::recompute_mtu_if_all_links_missing(ctx, netlink, self)?;
         let updated_record = record_with_current_boot_and_local_ip(ctx, netlink, &resized)?;
         if updated_record != *self {
             ctx.registry()?.update_record(self, &updated_record)?;
         }
         tunnel_firewall::sync_table(ctx)?;
-        if self.is_waiting() {
+        if self.is_waiting_for_absent_hosts() {
             return Ok(());
         }
 
@@ -336,14 +341,17 @@ impl HostLifecycleRecord for TunnelRecord {
             host_paths::skip_routes_that_cut_host_off(netlink, &self.name, &mut steps)?;
         for step in &steps {
             if let Step::Vlan(netpipe_plan::VlanStep::SetFiltering { bridge, .. }) = step {
-                host_paths::check_filtering_repair(ctx, netlink, bridge)?;
+                host_paths::set_ports_down_if_filtering_cuts_host_off(ctx, netlink, bridge)?;
             }
         }
-        host_paths::host_vlans::insert_before_filtering(ctx, &mut steps)?;
+        host_paths::host_vlans::insert_host_vlan_steps_before_filtering(ctx, &mut steps)?;
         let mut executor = Executor::new(netlink, None, &ctx.interrupt);
         let mut outcome = executor.run_steps(&steps);
         if outcome.is_ok() && !steps.is_empty() {
-            outcome = crate::recorded_loops::check_repaired_tunnel(ctx, &updated_record);
+            outcome = crate::recorded_loops::probe_repaired_tunnel_for_recorded_loop(
+                ctx,
+                &updated_record,
+            );
         }
         keep_or_roll_back_steps(executor, outcome, || Ok(())).map_err(|error| {
             key_conflict::add_key_used_in_other_netns_hint(ctx, &updated_record, error)
@@ -362,8 +370,10 @@ impl HostLifecycleRecord for TunnelRecord {
         run_steps_or_roll_back(ctx, netlink, &route_steps)?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &updated_record.name);
 
-        if let Some(detour) = find_current_paths(netlink, &updated_record)?.detours.first() {
-            return Err(Error::failed(format_detour(detour)).with_hint(
+        if let Some(detour) =
+            compare_recorded_paths_with_routes(netlink, &updated_record)?.detours.first()
+        {
+            return Err(Error::failed(describe_peer_routed_via_wrong_link(detour)).with_hint(
                 "restore the route, or repeat `netpipe tunnel add` with --exact and another --local",
             ));
         }
@@ -424,7 +434,7 @@ pub(super) fn record_with_current_boot_and_local_ip(
         Some(name) => links::find(netlink, name)?,
         None => None,
     };
-    let record = &super::mtu::with_port_fitted_to_bridge(ctx, record)?;
+    let record = &super::mtu::build_record_with_mtu_fitted_to_bridge(ctx, record)?;
     let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.port_mtu());
 
     let is_same_boot = record.boot_id == ctx.boot_id()?;
@@ -434,16 +444,16 @@ pub(super) fn record_with_current_boot_and_local_ip(
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         bridge_mtu: recorded_bridge_mtu.or(current_bridge_mtu),
-        paths: find_current_paths(netlink, record)?.paths,
+        paths: compare_recorded_paths_with_routes(netlink, record)?.paths,
         ..record.clone()
     };
     if let SourceAddressStatus::Moved { to, .. } =
         underlay::detect_moved_or_lost_source_ip(netlink, &after)?
     {
         after.encap.local = Some(to);
-        after.paths = find_current_paths(netlink, &after)?.paths;
+        after.paths = compare_recorded_paths_with_routes(netlink, &after)?.paths;
     }
-    after.settle_hosts();
+    after.prune_hosts_and_set_record_version();
     Ok(after)
 }
 
@@ -454,7 +464,7 @@ pub fn plan_teardown_of_old_and_new_links(
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    for version in record.current_and_replaced() {
+    for version in record.this_and_replaced_tunnel_record() {
         steps.extend(plan_teardown(ctx, version)?);
     }
     Ok(steps)
@@ -473,17 +483,17 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,
     };
-    Ok(plan::delete_links_and_bridge_steps(record, is_bridge_used))
+    Ok(plan::plan_deleting_tunnel_and_unused_bridge(record, is_bridge_used))
 }
 
 /// Returns whether a repair should write the tunnels' nftables table. A tunnel whose record is lost
 /// or unreadable keeps its rules.
-pub fn is_table_outdated(ctx: &Context) -> Result<bool> {
+pub fn is_tunnel_nftables_table_outdated(ctx: &Context) -> Result<bool> {
     Ok(match tunnel_firewall::plan_table_change(ctx)? {
         None => false,
         Some(tunnel_firewall::TableChange::Create(_)) => NftFamily::Inet.is_supported(),
         Some(_) => {
-            let records = ctx.registry()?.tunnel_record_results()?;
+            let records = ctx.registry()?.list_tunnels_with_decode_errors()?;
             records.iter().all(Result::is_ok) && list_unrecorded(ctx)?.is_empty()
         }
     })

@@ -59,7 +59,7 @@ pub(super) fn change_tunnel(
     write_guards: WriteFirewallGuardsFn,
     build_new_record: impl FnOnce(&TunnelRecord) -> Result<Option<TunnelRecord>>,
 ) -> Result<Option<TunnelRecord>> {
-    let _link_changes_lock = ctx.lock_link_changes()?;
+    let _link_changes_lock = ctx.lock_bridge_and_tunnel_changes()?;
     finish_killed_change(ctx, name, write_guards)?;
 
     // Get a sound record to start from: create one for an old Open vSwitch tunnel that has none,
@@ -81,7 +81,7 @@ pub(super) fn change_tunnel(
         write_guards,
         mode: TransitionMode::First,
     };
-    transition.write_record(&before)?;
+    transition.write_pending_tunnel_record(&before)?;
     transition.finish_or_undo(tunnel_lock)?;
     Ok(Some(after))
 }
@@ -100,7 +100,7 @@ pub(super) fn await_or_finish_pending_change(
         return Ok(());
     }
 
-    let _link_changes_lock = ctx.lock_link_changes()?;
+    let _link_changes_lock = ctx.lock_bridge_and_tunnel_changes()?;
     finish_killed_change(ctx, name, write_guards)
 }
 
@@ -155,7 +155,7 @@ pub(super) fn list_bridges_with_mtu_change<'r>(
 
 impl TunnelTransition<'_> {
     /// Replaces `stored_record` with the pending record: `after`, with `before` embedded in it.
-    fn write_record(self, stored_record: &TunnelRecord) -> Result<()> {
+    fn write_pending_tunnel_record(self, stored_record: &TunnelRecord) -> Result<()> {
         let pending_record =
             TunnelRecord { replaces: Some(Box::new(self.before.clone())), ..self.after.clone() };
         self.ctx.registry()?.update_record(stored_record, &pending_record)
@@ -163,7 +163,7 @@ impl TunnelTransition<'_> {
 
     /// Returns the stored record, or `None` if another command has changed or removed it since this
     /// change began.
-    fn read_record(self) -> Result<Option<TunnelRecord>> {
+    fn read_record_if_change_still_pending(self) -> Result<Option<TunnelRecord>> {
         let record = self.ctx.registry()?.tunnel(&self.after.name)?;
         let is_pending = |record: &TunnelRecord| {
             !record.removing && record.replaces.as_deref() == Some(self.before)
@@ -211,8 +211,9 @@ impl TunnelTransition<'_> {
             Self { before: self.after, after: self.before, mode: TransitionMode::Undo, ..self };
         // Make the reverse change pending first, so that a repair would finish the undo if this
         // command is killed.
-        let stored_record = self.read_record()?.ok_or_else(concurrent_change_error)?;
-        reverse.write_record(&stored_record)?;
+        let stored_record =
+            self.read_record_if_change_still_pending()?.ok_or_else(concurrent_change_error)?;
+        reverse.write_pending_tunnel_record(&stored_record)?;
         reverse.change_links()?;
         drop(lock);
 
@@ -252,7 +253,7 @@ impl TunnelTransition<'_> {
         // An undo restores addresses that the tunnel already had, and the firewall rules that the
         // change wrote cover both records.
         if self.mode != TransitionMode::Undo {
-            self.check_new_addresses()?;
+            self.reclaim_and_check_changed_tunnel_ips()?;
             crate::recorded_loops::check_tunnel(ctx, Some(self.before), after)?;
             (self.write_guards)(ctx)?;
             tunnel_firewall::sync_table(ctx)?;
@@ -263,14 +264,14 @@ impl TunnelTransition<'_> {
         let mut netlink = ctx.open_host_netlink()?;
         let target_netns = None;
         let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
-        let outcome = self.run_steps_and_finish_links(&mut executor, &steps);
+        let outcome = self.run_steps_then_restore_vlans_or_routes(&mut executor, &steps);
         // The pending record stays after a failure, because the undo or a repair needs it.
         let keep_record = || Ok(());
         keep_or_roll_back_steps(executor, outcome, keep_record)
     }
 
     /// Fails if the tunnel's addresses change, and one of the new ones is in use.
-    fn check_new_addresses(self) -> Result<()> {
+    fn reclaim_and_check_changed_tunnel_ips(self) -> Result<()> {
         if self.before.addresses == self.after.addresses {
             return Ok(());
         }
@@ -292,15 +293,19 @@ impl TunnelTransition<'_> {
     }
 
     /// Runs `steps`. Then sets the VLANs of a bridge port, or restores the routes of any other tunnel.
-    fn run_steps_and_finish_links(self, executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
+    fn run_steps_then_restore_vlans_or_routes(
+        self,
+        executor: &mut Executor<'_>,
+        steps: &[Step],
+    ) -> Result<()> {
         let Self { ctx, after, .. } = self;
         executor.run_steps(steps)?;
-        if after.is_waiting() {
+        if after.is_waiting_for_absent_hosts() {
             return Ok(());
         }
 
         if let Some(bridge) = &after.bridge {
-            let loop_check = LoopCheck::probe_if(self.may_close_loop());
+            let loop_check = LoopCheck::select_probe_mode_if_loop_possible(self.may_close_loop());
             return apply_port_vlans_and_probe_for_loop(ctx, executor, bridge, loop_check);
         }
 
@@ -328,7 +333,8 @@ impl TunnelTransition<'_> {
         // between.
         let _lock = ctx.lock_tunnel(&after.name)?;
         let _bridge_locks = self.lock_bridges()?;
-        let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
+        let record =
+            self.read_record_if_change_still_pending()?.ok_or_else(concurrent_change_error)?;
         self.remove_old_bridge_settings()?;
         let committed_record = TunnelRecord { replaces: None, ..record.clone() };
         ctx.registry()?.update_record(&record, &committed_record)?;

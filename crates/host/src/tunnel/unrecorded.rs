@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::{build_minimal_record, key_conflict};
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, TunnelStep};
@@ -21,7 +21,7 @@ use netpipe_sys::{bridge_vlan, fdb};
 /// Lists the names of the kernel tunnel links whose alias shows that this host's netpipe created
 /// them, but that have no record, not even an unreadable one.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
-    let records = ctx.registry()?.tunnel_record_results()?.into_iter();
+    let records = ctx.registry()?.list_tunnels_with_decode_errors()?.into_iter();
     let unreadable_names: Vec<_> =
         records.filter_map(|result| result.err()).map(|(name, _error)| name).collect();
     let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
@@ -72,7 +72,7 @@ pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool
     let target_netns = None;
     let failures =
         Executor::new(&mut netlink, target_netns, &ctx.interrupt).run_steps_best_effort(&[step]);
-    first_failed_step_error(failures)?;
+    fail_with_first_step_error(failures)?;
     Ok(true)
 }
 
@@ -116,7 +116,7 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     }
 
     let key = keys::tunnel_key(&ctx.host, name);
-    if let Some(value) = ctx.records.journal_records().get(&key) {
+    if let Some(value) = ctx.records.read_records_from_journal().get(&key) {
         return ctx.registry()?.insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
 

@@ -42,7 +42,7 @@ pub(super) fn check_peers_and_vlans(
     if let Some(bridge) = &record.bridge
         && adds_peers_or_changes_vlans(before, record)
     {
-        warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
+        warnings.extend(check_bridge_supports_tunnel(ctx, netlink, record, bridge)?);
     }
 
     // The user has already been warned if the tunnel had this problem before the change.
@@ -122,7 +122,11 @@ fn check_route_to_peer(
     let path = match underlay::resolve_for_tunnel_peer(netlink, record, peer) {
         Ok(path) => path,
         // An invalid request fails in any case, and so does a mesh's peer without a route.
-        Err(error) if error.kind() == ErrorKind::Usage || record.is_mesh() => return Err(error),
+        Err(error)
+            if error.kind() == ErrorKind::Usage || record.has_bridge_port_per_remote_host() =>
+        {
+            return Err(error);
+        }
         // A VXLAN peer is accepted without a route, because the route may be added later.
         Err(_) => return Ok(None),
     };
@@ -198,7 +202,7 @@ fn reject_isolated_attachments(ctx: &Context, bridge_name: &IfName) -> Result<()
 
 /// Fails if the bridge cannot support the tunnel's VLANs or per-peer ports. Returns a warning if
 /// STP may block the tunnel.
-fn check_bridge(
+fn check_bridge_supports_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -218,7 +222,7 @@ fn check_bridge(
     };
 
     let registry = ctx.registry()?;
-    if record.is_mesh() {
+    if record.has_bridge_port_per_remote_host() {
         if has_stp {
             return Err(Error::conflict(format!(
                 "`{bridge_name}` runs the spanning tree protocol (STP), which would separate two hosts \
@@ -232,7 +236,7 @@ fn check_bridge(
     if !has_stp {
         return Ok(None);
     }
-    let tunnels = registry.shared_tunnels()?;
+    let tunnels = registry.cached_tunnel_records()?;
     let conflicting_tunnel = tunnels.iter().find(|other| {
         other.name != record.name
             && other.bridge == record.bridge

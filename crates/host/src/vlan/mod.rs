@@ -64,7 +64,7 @@ struct EditReplacement {
 }
 
 impl EditReplacement {
-    fn of_all(recorded: VlanEdits, new: &VlanEdits) -> Self {
+    fn replacing_all_recorded_edits(recorded: VlanEdits, new: &VlanEdits) -> Self {
         Self { to_undo: recorded, new: new.clone() }
     }
 }
@@ -117,8 +117,8 @@ pub fn replace_port_vlans(
     dry_run: bool,
 ) -> Result<Vec<String>> {
     let compute_edits = |recorded: &VlanEdits| {
-        admit_edits(require_editable_port(ctx, bridge, port), edits)?;
-        Ok(EditReplacement::of_all(recorded.clone(), edits))
+        ignore_error_if_port_missing_or_no_edits(require_editable_port(ctx, bridge, port), edits)?;
+        Ok(EditReplacement::replacing_all_recorded_edits(recorded.clone(), edits))
     };
     let error_prefix = format!("cannot set the VLANs of `{port}` of `{bridge}`");
     with_error_context(&error_prefix, || {
@@ -128,7 +128,10 @@ pub fn replace_port_vlans(
 
 /// A port that is missing gets its VLANs when it joins the bridge. And clearing a port's edits is
 /// allowed even if the port could not be given new ones.
-fn admit_edits<T>(editable_port: Result<T>, edits: &VlanEdits) -> Result<()> {
+fn ignore_error_if_port_missing_or_no_edits<T>(
+    editable_port: Result<T>,
+    edits: &VlanEdits,
+) -> Result<()> {
     match editable_port {
         Err(error) if error.kind() != ErrorKind::NotFound && !edits.is_empty() => Err(error),
         _ => Ok(()),
@@ -240,10 +243,13 @@ fn compute_edits_of_present_or_missing_port(
     edits: &VlanEdits,
 ) -> Result<VlanEdits> {
     let tunnel = find_tunnel_for_port(ctx, &request.bridge, &request.port)?;
-    if op == VlanOp::Add && tunnel.is_some_and(|tunnel| tunnel.is_waiting()) {
+    if op == VlanOp::Add && tunnel.is_some_and(|tunnel| tunnel.is_waiting_for_absent_hosts()) {
         reject_access_vlan_tunnel(ctx, &request.port)?;
         let default_pvid = Some(VlanId::DEFAULT);
-        let old_vlans = edits.applied_to(PortVlans::from_default_pvid(default_pvid), default_pvid);
+        let old_vlans = edits.port_vlans_with_edits_applied(
+            PortVlans::from_default_pvid(default_pvid),
+            default_pvid,
+        );
         let new_vlans = compute_vlans_after_add(&old_vlans, request)?;
         return Ok(edits.updated_for_vlan_command(&request.vlans, &new_vlans, default_pvid));
     }
@@ -274,8 +280,10 @@ fn compute_linux_port_edits(
     let default_pvid = bridge.link.default_pvid;
     // Start from the port's VLANs as they should be now: the kernel's, with the recorded edits
     // applied.
-    let old_vlans =
-        edits.applied_to(read_port_vlans(&mut ctx.open_host_netlink()?, &port)?, default_pvid);
+    let old_vlans = edits.port_vlans_with_edits_applied(
+        read_port_vlans(&mut ctx.open_host_netlink()?, &port)?,
+        default_pvid,
+    );
     let new_vlans = match op {
         VlanOp::Add => compute_vlans_after_add(&old_vlans, request)?,
         VlanOp::Del => compute_vlans_after_delete(&old_vlans, request, &bridge, &port)?,
@@ -551,7 +559,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
 
 /// Lists the bridge ports that netpipe restores after a reboot and whose VLANs `vlan add` may set,
 /// as pairs of bridge and port. A recorded bridge counts as a port of itself.
-fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
+fn list_ports_restored_after_reboot(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
     let registry = ctx.registry()?;
     let mut ports = Vec::new();
     // Tunnels, except those with an access VLAN, which `vlan add` refuses.
@@ -584,7 +592,7 @@ fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
 /// Lists the VLANs that a reboot would erase, by bridge and port: the unrecorded VLANs of the ports
 /// that netpipe restores.
 pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
-    let ports = list_restored_ports(ctx)?;
+    let ports = list_ports_restored_after_reboot(ctx)?;
     if ports.is_empty() {
         return Ok(Vec::new());
     }

@@ -36,9 +36,9 @@ pub(super) fn require_vlans_as_requested(
 
     let current = PortVlanSettings::from_row(&port_row);
     let needed_settings = match tagging {
-        DesiredVlanTagging::Untagged => current.change_to_untagged(vlans),
-        DesiredVlanTagging::Tagged => current.change_to_tagged(vlans),
-        DesiredVlanTagging::Absent => current.change_to_absent(vlans),
+        DesiredVlanTagging::Untagged => current.build_vsctl_args_for_untagged_vlan(vlans),
+        DesiredVlanTagging::Tagged => current.build_vsctl_args_for_tagged_vlans(vlans),
+        DesiredVlanTagging::Absent => current.build_vsctl_args_to_remove_vlans(vlans),
     };
     let Some(settings) = needed_settings else {
         return Ok(());
@@ -81,7 +81,7 @@ impl<'a> PortVlanSettings<'a> {
     }
 
     /// Returns the `ovs-vsctl` settings that make the first of `vlans` untagged, if any are needed.
-    fn change_to_untagged(&self, vlans: &VlanSet) -> Option<ShellCommand> {
+    fn build_vsctl_args_for_untagged_vlan(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         let vlan = vlans.ids().next()?.get();
         if self.tag == Some(vlan) && matches!(self.mode, "access" | "native-untagged") {
             return None;
@@ -90,18 +90,19 @@ impl<'a> PortVlanSettings<'a> {
     }
 
     /// Returns the `ovs-vsctl` settings that add `vlans` as tagged VLANs, if any are needed.
-    fn change_to_tagged(&self, vlans: &VlanSet) -> Option<ShellCommand> {
+    fn build_vsctl_args_for_tagged_vlans(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         if self.carries_all || vlans.is_subset(&self.trunks) {
             return None;
         }
 
         let ids = Vec::from_iter(self.trunks.union(vlans).ids().map(|id| id.to_string()));
-        let mode = ShellCommand::default().literal_if(!self.is_trunk, "vlan_mode=native-untagged");
+        let mode =
+            ShellCommand::default().append_literal_if(!self.is_trunk, "vlan_mode=native-untagged");
         Some(mode.joined("trunks=", &ids.join(",")))
     }
 
     /// Returns a template of the `ovs-vsctl` settings that remove `vlans`, if the port has any of them.
-    fn change_to_absent(&self, vlans: &VlanSet) -> Option<ShellCommand> {
+    fn build_vsctl_args_to_remove_vlans(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         let carries = |id: VlanId| self.trunks.contains(id) || self.tag == Some(id.get());
         let has_any = self.carries_all || vlans.ids().any(carries);
         has_any.then(|| command!("trunks=VLAN,… tag=VLAN, listing the VLANs to keep"))

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    EditReplacement, admit_edits, find_editable_port, find_tunnel_for_port, require_editable_bridge,
+    EditReplacement, find_editable_port, find_tunnel_for_port,
+    ignore_error_if_port_missing_or_no_edits, require_editable_bridge,
 };
 use crate::bridge::{self, bridge_record, recorded_vlans};
 use crate::loop_detection::LoopCheck;
@@ -17,7 +18,7 @@ use netpipe_spec::{IfName, VlanEdits};
 
 type ReplacementsByPort<'a> = BTreeMap<&'a IfName, EditReplacement>;
 
-pub(super) struct PortsChange {
+pub(super) struct PlannedPortVlanChanges {
     record_before: Option<BridgeRecord>,
     record_after: BridgeRecord,
     /// Whether a port gains a VLAN, which could close a loop.
@@ -40,7 +41,10 @@ pub fn replace_vlans_of_ports(
         };
         compute_replacements(ctx, bridge, edits_by_port, |port, edits| {
             linux_bridge.as_ref().map_or(Ok(()), |linux_bridge| {
-                admit_edits(find_editable_port(ctx, linux_bridge, port), edits)
+                ignore_error_if_port_missing_or_no_edits(
+                    find_editable_port(ctx, linux_bridge, port),
+                    edits,
+                )
             })
         })
     };
@@ -75,7 +79,7 @@ fn compute_replacements<'a>(
         }
         check_port(port, edits)?;
         let recorded = recorded_edits(record.as_ref(), port);
-        replacements.insert(port, EditReplacement::of_all(recorded, edits));
+        replacements.insert(port, EditReplacement::replacing_all_recorded_edits(recorded, edits));
     }
     Ok(replacements)
 }
@@ -89,7 +93,7 @@ pub(super) fn plan(
     ctx: &Context,
     bridge: &IfName,
     replacements: &ReplacementsByPort<'_>,
-) -> Result<PortsChange> {
+) -> Result<PlannedPortVlanChanges> {
     let new_edits = replacements.iter().map(|(port, edits)| (*port, &edits.new));
     let (record_before, record_after) =
         recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, new_edits.clone())?;
@@ -100,11 +104,11 @@ pub(super) fn plan(
 
     let to_undo = |port: &IfName| replacements.get(port).map(|edits| &edits.to_undo);
     let steps = recorded_vlans::plan_port_vlan_changes(ctx, &record_after, to_undo)?;
-    bridge::host_paths::check_steps(ctx, &steps)?;
+    bridge::host_paths::reject_steps_that_cut_host_off(ctx, &steps)?;
     // A killed command may have recorded VLANs that it has neither set nor probed.
     let adds_vlans =
         records_new_vlans || steps.iter().any(|step| adds_recorded_vlan(step, &record_after));
-    Ok(PortsChange { record_before, record_after, adds_vlans, steps })
+    Ok(PlannedPortVlanChanges { record_before, record_after, adds_vlans, steps })
 }
 
 fn adds_recorded_vlan(step: &Step, record: &BridgeRecord) -> bool {
@@ -124,7 +128,7 @@ pub(super) fn change<'a>(
     let lock = ctx.lock_bridge(bridge)?;
     let replacements = compute_replacements()?;
     let change = plan(ctx, bridge, &replacements)?;
-    let loop_check = LoopCheck::probe_if(change.adds_vlans);
+    let loop_check = LoopCheck::select_probe_mode_if_loop_possible(change.adds_vlans);
     bridge_record::write_record_then_apply(
         ctx,
         change.record_before.as_ref(),

@@ -124,7 +124,7 @@ impl FabricAddCommand<'_> {
             Ok(()) => {
                 report.created = snapshot_before_new_fabric.is_some();
                 if report.newly_added_hosts().next().is_some() {
-                    self.warn_of_faults();
+                    self.wait_for_stable_fabric_and_warn_of_faults();
                 }
                 Ok(())
             }
@@ -215,7 +215,7 @@ impl FabricAddCommand<'_> {
         let earlier = Vec::from_iter(
             earlier_hosts.iter().map(|host| (&*host.session.label, &host.session.facts)),
         );
-        if !known_hosts.check_host_needs_join(&session.facts, &earlier)? {
+        if !known_hosts.validate_host_and_tell_if_it_must_join(&session.facts, &earlier)? {
             return Ok(CheckedHost { session, method: None });
         }
 
@@ -384,7 +384,8 @@ impl FabricAddCommand<'_> {
             Ok(()) => error,
             Err(cleanup_error) => error.with_hint(format!(
                 "the fabric may still list the host ({cleanup_error}); to remove it: {}",
-                command!("netpipe host del").operand_with_options(&name, &command!("--force"))
+                command!("netpipe host del")
+                    .append_operand_with_options(&name, &command!("--force"))
             )),
         })
     }
@@ -436,7 +437,7 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    fn warn_of_faults(&self) {
+    fn wait_for_stable_fabric_and_warn_of_faults(&self) {
         print("waiting until the fabric is ready");
         let monitor = self.fabric_monitor();
         if let Ok(ctx) =

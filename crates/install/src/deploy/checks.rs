@@ -37,7 +37,7 @@ impl KnownFabricHosts {
     /// Checks that a host can be added, and returns whether it must join; false means that it is
     /// already in the fabric. `earlier_hosts` are the labels and facts of the hosts that precede it
     /// on the command line.
-    pub fn check_host_needs_join(
+    pub fn validate_host_and_tell_if_it_must_join(
         &self,
         facts: &DeployHostFacts,
         earlier_hosts: &[(&str, &DeployHostFacts)],
@@ -224,7 +224,7 @@ mod tests {
     fn only_a_new_machine_with_a_new_name_joins() {
         let first = sample_host_facts("h3", "m3", None);
         let decide = |facts: &DeployHostFacts| {
-            sample_fabric().check_host_needs_join(facts, &[("first", &first)])
+            sample_fabric().validate_host_and_tell_if_it_must_join(facts, &[("first", &first)])
         };
         assert!(decide(&sample_host_facts("h4", "m4", None)).unwrap());
         assert!(decide(&sample_host_facts("h4", "m4", Some((FABRIC_ID, 7)))).unwrap());

@@ -25,9 +25,10 @@ pub fn check_new_hosts_can_reach_fabric(
     mut new_hosts: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
-    let addresses = collect_addresses(ctx, requirements, &mut new_hosts, advertise)?;
-    let obstacles = find_obstacles(ctx, requirements, &mut new_hosts, &addresses)?;
-    fail_or_warn(obstacles, &addresses)?;
+    let addresses = test_hosts_and_choose_addresses(ctx, requirements, &mut new_hosts, advertise)?;
+    let obstacles =
+        find_firewall_and_connection_problems(ctx, requirements, &mut new_hosts, &addresses)?;
+    fail_or_warn_of_missing_firewall_rules(obstacles, &addresses)?;
 
     if !new_hosts.is_empty()
         && let Some(warning) = requirements.transport().unencrypted_traffic_warning(&addresses.list)
@@ -48,7 +49,7 @@ struct HostAddresses {
 }
 
 impl HostAddresses {
-    fn of_new_hosts(&self) -> &[IpAddr] {
+    fn addresses_of_new_hosts(&self) -> &[IpAddr] {
         &self.list[self.existing_count..]
     }
 
@@ -160,7 +161,7 @@ fn unreachable_manager_hint(
 
 /// Collects the hosts' addresses. A new host checks its kernel and ports before it reports its
 /// address. If the fabric is only planned, its manager's address in `requirements` may change.
-fn collect_addresses(
+fn test_hosts_and_choose_addresses(
     ctx: &Context,
     requirements: &mut FabricPreflightConfig,
     new_hosts: &mut [&mut InstallerSession],
@@ -197,7 +198,7 @@ fn collect_addresses(
 
 /// Checks the firewalls of this host and the new hosts, and each new host's connection to a
 /// manager until one fails.
-fn find_obstacles(
+fn find_firewall_and_connection_problems(
     ctx: &Context,
     requirements: &FabricPreflightConfig,
     new_hosts: &mut [&mut InstallerSession],
@@ -206,7 +207,8 @@ fn find_obstacles(
     // Without a fabric, this host's address is the first in the list.
     let local_address =
         ctx.membership.as_ref().map_or(addresses.list[0], |membership| membership.address);
-    let local_peers = predict_peer_source_ips_after_nat(local_address, addresses.of_new_hosts());
+    let local_peers =
+        predict_peer_source_ips_after_nat(local_address, addresses.addresses_of_new_hosts());
     let local_rules = requirements.check_firewall(ctx, &local_peers);
     let mut obstacles = Obstacles {
         // `blocked` may also hold the sample addresses that stand in for NAT. Only a real host's
@@ -216,7 +218,7 @@ fn find_obstacles(
         connect_error: None,
     };
 
-    for (host, address) in new_hosts.iter_mut().zip(addresses.of_new_hosts()) {
+    for (host, address) in new_hosts.iter_mut().zip(addresses.addresses_of_new_hosts()) {
         let peers = predict_peer_source_ips_after_nat(*address, &addresses.list);
         let request = InstallerRequest::Firewall(requirements.clone(), peers);
         // `Closed` is the normal reply. It lists no rules if the firewall is open.
@@ -241,7 +243,10 @@ fn find_obstacles(
 
 /// Fails if the obstacles keep a host from joining, with the missing firewall rules as a hint.
 /// Otherwise prints those rules as warnings.
-fn fail_or_warn(obstacles: Obstacles, addresses: &HostAddresses) -> Result<()> {
+fn fail_or_warn_of_missing_firewall_rules(
+    obstacles: Obstacles,
+    addresses: &HostAddresses,
+) -> Result<()> {
     let advice = describe_missing_rules(&obstacles, addresses);
     let error = match obstacles.connect_error {
         Some(error) => error,

@@ -120,7 +120,7 @@ fn are_programs_identical(installed: &Path, staged: &Path) -> bool {
         && is_equal(&find_raft_member_binary(installed), &find_raft_member_binary(staged))
 }
 
-fn do_services_run(program: &Path, state_dir: &Path) -> bool {
+fn do_agent_and_controller_run_current_binary(program: &Path, state_dir: &Path) -> bool {
     let is_current = |pid| !is_running_old_binary(pid, program);
     agent::running_pid(state_dir).is_some_and(is_current)
         && netpipe_fabric::controller_process::running_pid(state_dir).is_none_or(is_current)
@@ -152,7 +152,7 @@ impl InstalledProgram {
             version: query_version(&path).unwrap_or_default(),
             is_packaged: deb_package::is_owned_by_dpkg(&path),
             is_same: are_programs_identical(&path, staged),
-            is_running: do_services_run(&path, &ctx.state_dir),
+            is_running: do_agent_and_controller_run_current_binary(&path, &ctx.state_dir),
             path,
         })
     }

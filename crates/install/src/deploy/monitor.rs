@@ -49,7 +49,8 @@ pub struct FabricMonitor<'a> {
 /// Converts a finding to an error. The message names the finding's host, even if it is this one.
 pub fn finding_to_error(problem: &Finding) -> Error {
     let no_local_host = "";
-    Error::failed(problem.detail_with_remote_host(no_local_host)).with_hint(problem.fix_hint())
+    Error::failed(problem.detail_prefixed_with_remote_host(no_local_host))
+        .with_hint(problem.fix_hint())
 }
 
 impl FabricMonitor<'_> {
@@ -90,7 +91,7 @@ impl FabricMonitor<'_> {
     pub fn wait_until_stable(&self, stable_for: Duration) -> Result<FabricStatus> {
         let stable_status = self.poll_until_ok(VOTER_PROMOTION_TIMEOUT, stable_for, |ctx| {
             let status = collect_fabric_status(ctx)?;
-            if !status.faults.is_empty() || lacks_voters(ctx, &status) {
+            if !status.faults.is_empty() || has_pending_raft_voter_promotions(ctx, &status) {
                 return Err(Error::failed("the fabric is still changing"));
             }
             Ok(status)
@@ -110,7 +111,7 @@ impl FabricMonitor<'_> {
         stable_for: Duration,
         mut check: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
-        let timer = self.interrupt.retry_timer(timeout, POLL_INTERVAL);
+        let timer = self.interrupt.new_interruptible_retry_timer(timeout, POLL_INTERVAL);
         // `ok_since` is the start of the current run of successes. The timeout is checked only
         // after a failure, so a run that has begun may outlast it.
         let mut ok_since = None;
@@ -200,7 +201,7 @@ impl UpgradeWatch<'_> {
         let health =
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
         let mut findings = health.findings;
-        findings.retain(|finding| self.is_relevant(finding));
+        findings.retain(|finding| self.finding_concerns_upgraded_host(finding));
         retain_new_problems(&mut findings, self.known_problems);
 
         // A fault, or any problem but incomplete discovery, fails the check at once.
@@ -215,8 +216,10 @@ impl UpgradeWatch<'_> {
         // Only incomplete discovery can be left. The debouncer decides whether it has lasted long
         // enough to count, and returns a pause if it needs another round.
         let elapsed = observation.started.elapsed();
-        let is_undecided =
-            observation.debouncer.record_check_round(&mut findings, elapsed).is_some();
+        let is_undecided = observation
+            .debouncer
+            .track_problems_and_choose_retry_delay(&mut findings, elapsed)
+            .is_some();
         let problem = findings.iter().find(|finding| finding.is_problem());
         // Keep the observation for the next check, unless it has just confirmed a problem.
         if is_undecided || problem.is_none() {
@@ -230,7 +233,7 @@ impl UpgradeWatch<'_> {
 
     /// Returns whether a finding concerns the upgraded host, or no particular host. The transport
     /// can be changed only after the upgrade, so it must not stop it.
-    fn is_relevant(&self, finding: &Finding) -> bool {
+    fn finding_concerns_upgraded_host(&self, finding: &Finding) -> bool {
         let name = self.host_name;
         let concerns_host =
             finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name;
@@ -247,7 +250,7 @@ fn require_upgraded_agent(ctx: &Context, name: &str) -> Result<()> {
 }
 
 /// Returns whether the fabric runs its own store, and has yet to promote hosts to voters.
-fn lacks_voters(ctx: &Context, status: &FabricStatus) -> bool {
+fn has_pending_raft_voter_promotions(ctx: &Context, status: &FabricStatus) -> bool {
     let hosts = &status.hosts;
     let voters = hosts.iter().filter(|host| host.role == FabricHostRole::Voter).count();
     // A host behind NAT is no candidate for a vote.

@@ -107,8 +107,9 @@ impl PreInstallSnapshot {
             // The installation has started the agent. Remove its Docker networks now, because
             // Docker can remove them only while the agent is running.
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
-            _suspend_lock =
-                ctx.and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx)).ok();
+            _suspend_lock = ctx
+                .and_then(|ctx| mirrored_network::suspend_mirroring_and_remove_unused(&ctx))
+                .ok();
         }
 
         outcome = outcome.and(self.snapshot.restore(restore_programs));

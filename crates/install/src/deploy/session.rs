@@ -297,7 +297,7 @@ impl RemoteShell {
                     }
                 }
                 // The host has accepted no input for too long, so give up the connection.
-                Ok(false) => self.close_input(),
+                Ok(false) => self.close_stdin_to_trigger_rollback(),
                 // A signal has arrived, or the wait has failed.
                 Err(_) => return,
             }
@@ -306,7 +306,7 @@ impl RemoteShell {
 
     /// Closes the shell's input, which makes the host roll back its changes. If the login has
     /// completed, also sets the read timeout to zero, so that later reads do not wait.
-    fn close_input(&mut self) {
+    fn close_stdin_to_trigger_rollback(&mut self) {
         self.input = None;
         if self.has_logged_in() {
             self.read_timeout = Some(Duration::ZERO);
@@ -329,7 +329,7 @@ impl RemoteShell {
             }
         }
 
-        self.close_input();
+        self.close_stdin_to_trigger_rollback();
         Err(self.connection_ended_error())
     }
 
@@ -479,7 +479,8 @@ impl Drop for RemoteShell {
         // Closing the input makes the installer exit. Give the host time to clean up, unless the
         // login never completed.
         self.input = None;
-        let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
+        let timer = Interrupt::default()
+            .new_interruptible_retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
             if !self.has_logged_in() || !timer.sleep_before_retry().unwrap_or(false) {
                 // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a

@@ -11,7 +11,10 @@ use netpipe_spec::labels::REPLICAS_LABEL;
 use netpipe_spec::{escape_and_truncate, join_with_commas};
 
 /// Returns whether the record's container will need claims that it does not have yet.
-fn awaits_claims(record: &AttachmentRecord, hosts: &[&DeployHostFacts]) -> bool {
+fn stateful_container_lacks_name_claims(
+    record: &AttachmentRecord,
+    hosts: &[&DeployHostFacts],
+) -> bool {
     let Some(id) = record.short_container_id() else {
         return false;
     };
@@ -24,14 +27,19 @@ fn awaits_claims(record: &AttachmentRecord, hosts: &[&DeployHostFacts]) -> bool 
         && stateful_ids.any(|stateful| stateful.starts_with(id))
 }
 
-pub fn reject_split_names(records: &[AttachmentRecord], hosts: &[&DeployHostFacts]) -> Result<()> {
+pub fn reject_stateful_containers_sharing_name(
+    records: &[AttachmentRecord],
+    hosts: &[&DeployHostFacts],
+) -> Result<()> {
     let mut holders_by_name = BTreeMap::<_, BTreeSet<_>>::new();
-    for record in records.iter().filter(|record| awaits_claims(record, hosts)) {
+    for record in
+        records.iter().filter(|record| stateful_container_lacks_name_claims(record, hosts))
+    {
         let Some(network) = &record.network else {
             continue;
         };
-        for name in record.answered_dns_names() {
-            let holder = (&record.owner.host, record.current_target().to_string());
+        for name in record.dns_names_except_withheld() {
+            let holder = (&record.owner.host, record.target_for_netns_lookup().to_string());
             let holders = holders_by_name.entry((network, name)).or_default();
             holders.insert(holder);
         }
@@ -91,7 +99,7 @@ mod tests {
                 ..DeployHostFacts::default()
             });
         }
-        reject_split_names(&records, &Vec::from_iter(&hosts))
+        reject_stateful_containers_sharing_name(&records, &Vec::from_iter(&hosts))
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl fmt::Display for DockerNetworkToRemove {
 
 /// Returns the sockets at which a Docker daemon is running: among those that the agent knows, or
 /// else the one that netpipe finds itself.
-fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
+fn list_sockets_of_running_docker_daemons(ctx: &Context) -> Vec<PathBuf> {
     let mut sockets =
         agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |status| status.engines);
     if sockets.is_empty() {
@@ -46,7 +46,7 @@ fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
 
 fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     let mut networks = Vec::new();
-    for socket in &list_live_sockets(ctx) {
+    for socket in &list_sockets_of_running_docker_daemons(ctx) {
         let mut engine = mirrored_network::connect_to_engine(socket)?;
         let names = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
@@ -79,8 +79,8 @@ pub(super) fn list_networks_or_fail_if_daemon_down(
     }
 
     // A stopped Docker lists nothing, so consult netpipe's own records of its networks.
-    let is_docker_stopped =
-        list_live_sockets(ctx).is_empty() && mirrored_network::is_docker_installed();
+    let is_docker_stopped = list_sockets_of_running_docker_daemons(ctx).is_empty()
+        && mirrored_network::is_docker_installed();
     if is_docker_stopped && !ctx.registry()?.docker_networks()?.is_empty() {
         let message = "Docker has netpipe networks, and cannot remove them while it is stopped";
         return Err(Error::conflict(message).with_hint("start Docker first"));

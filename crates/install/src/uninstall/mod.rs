@@ -22,7 +22,7 @@ use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAcce
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 use netpipe_tenants::mesh;
@@ -53,7 +53,9 @@ impl Uninstaller {
         }
         // Either the settings file configures a member, or a member has taken over the host's own
         // store.
-        if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
+        if file.member.is_some()
+            || is_embedded_store_taken_over_by_server(&options.state_dir_or_default())
+        {
             return Err(Error::conflict(
                 "this host runs a member of a shared store, which other hosts may need",
             )
@@ -72,7 +74,11 @@ impl Uninstaller {
     }
 
     fn plan_setup_undo(&self, interrupt: &Interrupt) -> Result<SetupPlan> {
-        SetupPlan::plan_undo_all(&self.options, self.paths.clone(), interrupt.clone())
+        SetupPlan::plan_setup_undo_for_uninstall(
+            &self.options,
+            self.paths.clone(),
+            interrupt.clone(),
+        )
     }
 
     /// Describes everything that [`Self::run`] would remove, without changing anything.
@@ -90,7 +96,7 @@ impl Uninstaller {
                 );
             } else {
                 removals.push("the whole fabric, since this is its last host".into());
-                let networks = ctx.registry()?.readable_networks()?;
+                let networks = ctx.registry()?.list_decodable_networks()?;
                 removals.extend(networks.iter().map(|(name, _)| format!("network {name}")));
             }
         }
@@ -134,7 +140,7 @@ impl Uninstaller {
         // plugin. The lock keeps the agent from creating Docker's networks again.
         let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
         let suspend_lock = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
-        remove_networks(&ctx, warn)?;
+        remove_docker_networks_and_host_objects(&ctx, warn)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
 
@@ -147,7 +153,7 @@ impl Uninstaller {
         let undo_result = plan.run(uses_systemd);
         let stop_result =
             undo_result.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
-        finish_step(&plan.ctx, stop_result, warn)?;
+        flush_warnings_and_add_error_hint(&plan.ctx, stop_result, warn)?;
         drop(suspend_lock);
 
         remove_agent_leftovers(&state_dir);
@@ -180,7 +186,7 @@ impl Uninstaller {
         let ctx = standalone_settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         let removed = network_objects::remove_all_netpipe_objects(&ctx)
             .and_then(|()| network_objects::remove_orphans(&ctx));
-        finish_step(&ctx, removed, warn)?;
+        flush_warnings_and_add_error_hint(&ctx, removed, warn)?;
         Ok(ctx.records.journal_path())
     }
 
@@ -215,17 +221,21 @@ fn has_fabric_files(state_dir: &Path) -> bool {
 }
 
 /// Passes the warnings in `ctx` on to `warn`, and returns `result` with a hint added to its error.
-fn finish_step(ctx: &Context, result: Result<()>, warn: &dyn Fn(&str)) -> Result<()> {
+fn flush_warnings_and_add_error_hint(
+    ctx: &Context,
+    result: Result<()>,
+    warn: &dyn Fn(&str),
+) -> Result<()> {
     for warning in ctx.take_warnings() {
         warn(&warning);
     }
     result.map_err(|error| error.with_hint("run the command again to remove the rest"))
 }
 
-fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
+fn remove_docker_networks_and_host_objects(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
     let removed = docker::remove_netpipe_networks(ctx)
         .and_then(|()| network_objects::remove_all_netpipe_objects(ctx));
-    finish_step(ctx, removed, warn)?;
+    flush_warnings_and_add_error_hint(ctx, removed, warn)?;
 
     if ctx.records.is_shared() {
         warn(&format!(

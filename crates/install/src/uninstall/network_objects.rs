@@ -60,14 +60,14 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     objects.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
     let routes = direct_route::list_readable_records(ctx)?.into_iter();
     objects.extend(routes.map(|record| ObjectToRemove::Route(record.subnet)));
-    let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
+    let tunnels = registry.list_tunnels_with_decode_errors()?.into_iter().flatten();
     objects.extend(tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
     // Open vSwitch keeps its tunnels even if the store is lost.
     let ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
     objects.extend(ovs_tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
 
     let mut bridges = list_netpipe_bridges(ctx)?;
-    let networks = registry.readable_networks()?;
+    let networks = registry.list_decodable_networks()?;
     if ctx.records.is_shared() {
         for (_, spec) in networks {
             // A managed network's bridge has the gateway for as long as the host uses this store,
@@ -96,7 +96,7 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
         ctx.registry()?.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     // Skip a record that has just the VLANs of ports, and says nothing about the bridge itself.
     let bridge_records =
-        bridge_records.into_iter().flatten().filter(BridgeRecord::records_bridge_itself);
+        bridge_records.into_iter().flatten().filter(BridgeRecord::has_bridge_config_or_topology);
     let mut names = BTreeSet::from_iter(bridge_records.map(|record| record.name));
 
     let mut marked_links = links::list(&mut ctx.open_host_netlink()?)?;
@@ -132,7 +132,7 @@ fn remove_object(ctx: &Context, object: ObjectToRemove) -> Result<()> {
         }
         ObjectToRemove::Network(name) => {
             // Delete the network's reservations first, because they would prevent its removal.
-            let addresses = Op::delete_prefix(keys::network_addresses_prefix(&name));
+            let addresses = Op::delete_prefix(keys::network_addresses_key_prefix(&name));
             ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
             network::delete(ctx, &name)?;
         }
@@ -168,7 +168,11 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     };
     // Podman's disconnect may already have removed the attachment.
     if ctx.registry()?.attachment(&record.owner)?.is_some() {
-        detach::detach_interfaces(&ctx.for_origin(RequestOrigin::Driver(call)), target, &selector)?;
+        detach::detach_interfaces(
+            &ctx.clone_with_request_origin(RequestOrigin::Driver(call)),
+            target,
+            &selector,
+        )?;
     }
     Ok(())
 }

@@ -84,7 +84,7 @@ impl BarrierSubcommand {
 
 fn close_gate(store: KvCommandStore, key: Vec<u8>, printer: ResponsePrinter<'_>) -> Result<()> {
     let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
-    let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
+    let close = Txn::when([Compare::key_missing_txn_guard(key.clone())]).then([Op::put(key, "")]);
     if !kv.txn(&close)?.succeeded {
         return Err(Error::conflict("the barrier is already closed"));
     }
@@ -153,7 +153,10 @@ async fn join_rendezvous_and_wait(
 ///
 /// Ignores whether its condition held: another waiter may have released the group already, which
 /// the next snapshot shows.
-async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest) -> Result<()> {
+async fn release_waiters_with_retries(
+    remote: &KvServerConnection,
+    release_txn: &pb::TxnRequest,
+) -> Result<()> {
     while let Err(error) = call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone()))) {
         if error.kind() != ErrorKind::Unreachable {
             return Err(error);
@@ -193,7 +196,7 @@ impl RendezvousBarrier {
                 return Ok(());
             }
             if let Some(release_txn) = self.build_group_release_txn(&snapshot.kvs) {
-                release_group(remote, &release_txn).await?;
+                release_waiters_with_retries(remote, &release_txn).await?;
             }
         }
     }

@@ -99,7 +99,8 @@ impl CheckPerfArgs {
         let results = PutResults::default();
         let limiter = RateLimiter::new(rate, self.duration);
 
-        let interrupted = self.run_load(&clients, &limiter, &results, printer).await;
+        let interrupted =
+            self.run_write_load_until_done_or_ctrl_c(&clients, &limiter, &results, printer).await;
 
         // Delete the test keys even after a Ctrl-C. The interruption is then reported in preference
         // to a failed cleanup.
@@ -113,7 +114,7 @@ impl CheckPerfArgs {
 
     /// Runs the clients and the progress bar until the time is up. Returns `true` if the user
     /// pressed Ctrl-C first.
-    async fn run_load(
+    async fn run_write_load_until_done_or_ctrl_c(
         &self,
         clients: &[KvServerConnection],
         limiter: &RateLimiter,

@@ -40,7 +40,7 @@ impl Descendants {
     }
 
     pub async fn wait_until_all_ended(&self) {
-        while !self.reap_and_list().is_empty() {
+        while !self.reap_children_and_list_live_descendants().is_empty() {
             tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
@@ -51,7 +51,7 @@ impl Descendants {
         self.send_signal(Signal::SIGTERM);
         let mut reported = BTreeSet::new();
         loop {
-            let mut pids = self.reap_and_list();
+            let mut pids = self.reap_children_and_list_live_descendants();
             if pids.is_empty() {
                 return;
             }
@@ -69,7 +69,7 @@ impl Descendants {
     }
 
     /// A child stays in /proc until it is reaped here, so an empty list has missed nothing.
-    fn reap_and_list(&self) -> Vec<Pid> {
+    fn reap_children_and_list_live_descendants(&self) -> Vec<Pid> {
         let has_ended = |pid: Pid| {
             waitpid(pid, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status.pid().is_some())
         };
@@ -115,7 +115,7 @@ fn read_children_by_parent() -> BTreeMap<Pid, Vec<Pid>> {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         if let Ok(pid) = entry.file_name().to_string_lossy().parse()
             && let Ok(stat) = fs::read(entry.path().join("stat"))
-            && let Some(parent) = parse_parent(&String::from_utf8_lossy(&stat))
+            && let Some(parent) = parse_ppid_from_proc_stat(&String::from_utf8_lossy(&stat))
         {
             children.entry(parent).or_default().push(Pid::from_raw(pid));
         }
@@ -124,7 +124,7 @@ fn read_children_by_parent() -> BTreeMap<Pid, Vec<Pid>> {
 }
 
 /// The line is `PID (NAME) STATE PARENT …`, and the name may contain anything (proc(5)).
-fn parse_parent(stat: &str) -> Option<Pid> {
+fn parse_ppid_from_proc_stat(stat: &str) -> Option<Pid> {
     let (_, fields) = stat.rsplit_once(") ")?;
     fields.split(' ').nth(1)?.parse().ok().map(Pid::from_raw)
 }

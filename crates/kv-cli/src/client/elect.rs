@@ -80,7 +80,8 @@ async fn lead_until_signal_then_resign(
 ) -> Result<()> {
     let request = pb::RangeRequest::from(RangeRequest::for_key(leader.key.clone()));
     printer.print_stream_item(&call_rpc!(remote.call_at_most_once(kv.range(request)))?)?;
-    if let SessionStopReason::Lost(error) = session.hold_until_stopped(drop).await {
+    if let SessionStopReason::Lost(error) = session.keep_lease_until_signal_or_deadline(drop).await
+    {
         return Err(error);
     }
     let request = ResignRequest { leader: Some(leader) };

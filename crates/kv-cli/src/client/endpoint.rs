@@ -13,7 +13,7 @@ use super::remote::EndpointConnectResult;
 use super::value_format::{format_byte_size, format_go_duration, format_go_quoted};
 
 #[derive(Debug, Args)]
-pub struct AllMembersFlagArgs {
+pub struct ClusterWideFlagArgs {
     /// Query all members of the cluster
     #[arg(long)]
     cluster: bool,
@@ -30,7 +30,7 @@ pub enum EndpointSubcommand {
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint health --cluster")]
-    Health(AllMembersFlagArgs),
+    Health(ClusterWideFlagArgs),
     /// Show the version, the database size and the Raft state of each endpoint
     ///
     /// The columns are endpoint, id, version, database size, whether it is the leader, whether it
@@ -38,14 +38,14 @@ Example:
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint status --cluster --write-out table")]
-    Status(AllMembersFlagArgs),
+    Status(ClusterWideFlagArgs),
     /// Show the hash of each endpoint's keys, which is the same on all members
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint hashkv --cluster --rev 1200")]
     Hashkv {
         #[command(flatten)]
-        scope: AllMembersFlagArgs,
+        scope: ClusterWideFlagArgs,
         /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,

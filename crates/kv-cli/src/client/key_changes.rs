@@ -95,7 +95,7 @@ impl ExactlyOnceWriteStore {
             KvCommandStore::Remote(server) => {
                 let kv = Arc::new(
                     EtcdKv::open(server.client_config())?
-                        .with_marker_key([WRITE_MARKER_PREFIX, name].concat()),
+                        .with_txn_commit_marker_key([WRITE_MARKER_PREFIX, name].concat()),
                 );
                 (kv.clone(), Some(kv))
             }

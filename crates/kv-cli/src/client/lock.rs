@@ -115,7 +115,7 @@ async fn print_key_and_wait_for_signal(
     }
 
     printer.print_stream_item(&response)?;
-    match session.hold_until_stopped(drop).await {
+    match session.keep_lease_until_signal_or_deadline(drop).await {
         SessionStopReason::Signal(_) => Ok(()),
         SessionStopReason::Lost(error) => Err(error),
     }
@@ -131,7 +131,7 @@ async fn run_command_under_lock(
     let key = OsString::from_vec(lock_response.key.clone());
     let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string().into())];
     let descendants = Descendants::adopt()?;
-    let (mut guard, sender) = lock_guard::start_guard(command, &variables)?;
+    let (mut guard, sender) = lock_guard::spawn_lock_guard_process(command, &variables)?;
 
     let mut sender = Some(sender);
     let status = loop {
@@ -142,7 +142,7 @@ async fn run_command_under_lock(
         };
         tokio::select! {
             biased;
-            stop = session.hold_until_stopped(send_deadlines) => match stop {
+            stop = session.keep_lease_until_signal_or_deadline(send_deadlines) => match stop {
                 SessionStopReason::Signal(signal) => guard.forward_signal(signal),
                 SessionStopReason::Lost(error) => {
                     sender = None;
@@ -160,7 +160,7 @@ async fn run_command_under_lock(
         loop {
             tokio::select! {
                 () = &mut stopped => break,
-                _ = session.hold_until_stopped(drop) => {}
+                _ = session.keep_lease_until_signal_or_deadline(drop) => {}
             }
         }
     }

@@ -50,7 +50,7 @@ impl DeadlineSender {
 }
 
 /// Starts the guard, which starts `command` when it gets the first deadlines.
-pub fn start_guard(
+pub fn spawn_lock_guard_process(
     command: &[OsString],
     variables: &[(&str, OsString)],
 ) -> Result<(SignalableChild, DeadlineSender)> {
@@ -82,8 +82,9 @@ pub fn run_lock_guard(args: &[OsString]) -> Result<u8> {
 
     let mut command = Command::new(program);
     command.args(arguments);
-    kill_with_parent(&mut command);
-    netpipe_sys::watch::new_current_thread_runtime()?.block_on(guard_command(command, pipe))
+    set_parent_death_signal_for_command(&mut command);
+    netpipe_sys::watch::new_current_thread_runtime()?
+        .block_on(run_command_until_lease_deadline(command, pipe))
 }
 
 #[allow(unsafe_code)]
@@ -97,16 +98,16 @@ fn take_inherited_pipe(descriptor: u16) -> io::Result<OwnedFd> {
 
 /// The last resort, if both the guard and `kv lock` are killed.
 #[allow(unsafe_code)]
-fn kill_with_parent(command: &mut Command) {
+fn set_parent_death_signal_for_command(command: &mut Command) {
     // SAFETY: the closure makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
 }
 
-async fn guard_command(mut command: Command, pipe: OwnedFd) -> Result<u8> {
+async fn run_command_until_lease_deadline(mut command: Command, pipe: OwnedFd) -> Result<u8> {
     let error_message = || "cannot watch the command".into();
     let pipe = Receiver::from_owned_fd(pipe).or_fail_with(error_message)?;
     let mut renewals = BufReader::new(pipe).lines();
-    let first_deadlines = receive_deadlines(&mut renewals).await;
+    let first_deadlines = read_lease_deadlines_from_pipe(&mut renewals).await;
     let Some(mut deadlines) = first_deadlines.filter(|deadlines| !deadlines.is_overdue()) else {
         return Ok(LOCK_LOST_STATUS);
     };
@@ -125,7 +126,7 @@ async fn guard_command(mut command: Command, pipe: OwnedFd) -> Result<u8> {
     loop {
         tokio::select! {
             biased;
-            renewal = receive_deadlines(&mut renewals) => match renewal {
+            renewal = read_lease_deadlines_from_pipe(&mut renewals) => match renewal {
                 Some(renewal) => deadlines = renewal,
                 None => break,
             },
@@ -163,7 +164,9 @@ fn was_interrupted(status: ExitStatus) -> bool {
     status.signal().is_some() || status.code() == Some(INTERRUPTED_STATUS)
 }
 
-async fn receive_deadlines(renewals: &mut Lines<BufReader<Receiver>>) -> Option<LeaseDeadlines> {
+async fn read_lease_deadlines_from_pipe(
+    renewals: &mut Lines<BufReader<Receiver>>,
+) -> Option<LeaseDeadlines> {
     LeaseDeadlines::parse(&renewals.next_line().await.ok()??)
 }
 

@@ -61,7 +61,7 @@ pub use lock_guard::{LOCK_GUARD_NAME, run_lock_guard};
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_store::local_member;
 use print::ResponsePrinter;
 use remote::KvServerConnector;
@@ -182,7 +182,7 @@ impl KvClientCommand {
 
         // Note now whether the user named a server, because the next line may fill in the endpoints
         // of a server on this host.
-        let has_explicit_server = names_server(connect);
+        let has_explicit_server = args_specify_server(connect);
         let connect =
             &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
         // Without endpoints, the subcommand works on the store in the host's settings, where a
@@ -247,21 +247,21 @@ impl KvClientCommand {
     }
 }
 
-fn names_server(connect: &KvConnectionArgs) -> bool {
+fn args_specify_server(connect: &KvConnectionArgs) -> bool {
     !connect.endpoints.is_empty() || connect.discovery_srv.is_some()
 }
 
 /// Returns a copy of `connect` with the endpoints of this host's member, if there is one and
 /// neither the options nor the host's settings name a server.
 ///
-/// `find_local_member` chooses the member, and `use_local_member` its endpoints.
+/// `find_local_member` chooses the member, and `fill_in_local_member_endpoints_and_tls` its endpoints.
 fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,
     global: &GlobalOptions,
     is_maintenance: bool,
 ) -> Result<KvConnectionArgs> {
     let mut connect = connect.clone();
-    if names_server(&connect) {
+    if args_specify_server(&connect) {
         return Ok(connect);
     }
 
@@ -269,7 +269,7 @@ fn args_with_local_member_endpoint(
     if settings.remote.is_none()
         && let Some(member) = find_local_member(&settings.state_dir, is_maintenance)
     {
-        use_local_member(&mut connect, &member);
+        fill_in_local_member_endpoints_and_tls(&mut connect, &member);
     }
     Ok(connect)
 }
@@ -286,7 +286,7 @@ fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMemb
     let probe =
         |socket: PathBuf| LocalMember { is_running: UnixStream::connect(&socket).is_ok(), socket };
 
-    if is_taken_over_by_member(state_dir) {
+    if is_embedded_store_taken_over_by_server(state_dir) {
         return Some(probe(local_member::host_store_socket_path(state_dir)));
     }
     if !is_maintenance {
@@ -297,7 +297,7 @@ fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMemb
 }
 
 /// Fills in the endpoints and TLS files from the member's client settings, if it has any.
-fn use_local_member(connect: &mut KvConnectionArgs, member: &LocalMember) {
+fn fill_in_local_member_endpoints_and_tls(connect: &mut KvConnectionArgs, member: &LocalMember) {
     let Some(mut client_config) = local_member::client_config_for_member_socket(&member.socket)
     else {
         return;

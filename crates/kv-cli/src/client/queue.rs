@@ -119,7 +119,8 @@ fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
         let key = [name, b"/", nanos.as_bytes()].concat();
         // Another client may have pushed in the same nanosecond. The write then fails, and the loop
         // tries a later time.
-        let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
+        let txn =
+            Txn::when([Compare::key_missing_txn_guard(key.clone())]).then([Op::put(key, value)]);
         let response = store.kv.txn(&txn)?;
         if response.succeeded {
             return Ok(response.revision);

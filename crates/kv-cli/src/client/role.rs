@@ -98,7 +98,7 @@ impl RoleSubcommand {
                 printer.print(&SuccessMessage::new(header, text, role_name_to_json(&role)))
             }
             Self::Get(RoleNameArgs { role }) => {
-                printer.print(&fetch_with_permissions(&remote, role).await?)
+                printer.print(&fetch_role_with_permissions(&remote, role).await?)
             }
             Self::List => {
                 let request = pb::AuthRoleListRequest {};
@@ -166,7 +166,7 @@ pub struct RoleGetOutput {
     response: pb::AuthRoleGetResponse,
 }
 
-pub async fn fetch_with_permissions(
+pub async fn fetch_role_with_permissions(
     remote: &KvServerConnection,
     name: String,
 ) -> Result<RoleGetOutput> {

@@ -194,7 +194,7 @@ impl ServiceRegisterArgs {
         let outcome = loop {
             tokio::select! {
                 result = &mut announce => break result.map(|()| 0),
-                () = announcement.first_success.notified() => match self.start_command_or_print(printer) {
+                () = announcement.first_success.notified() => match self.start_command_or_print_announced_address(printer) {
                     Ok(started) => program = started,
                     Err(error) => break Err(error),
                 },
@@ -232,7 +232,7 @@ impl ServiceRegisterArgs {
     }
 
     /// Starts the command, or else prints the announced address and returns `None`.
-    fn start_command_or_print(
+    fn start_command_or_print_announced_address(
         &self,
         printer: ResponsePrinter<'_>,
     ) -> Result<Option<SignalableChild>> {

@@ -132,7 +132,7 @@ async fn claim_least_used_address(
             last_write.map_or(0, |kv| kv.mod_revision),
         );
         let usage_key = format!("{shared_key}/{address}/{lease:016x}");
-        let puts = [Op::put(shared_key.clone(), ""), Op::put_leased(usage_key, "", lease)];
+        let puts = [Op::put(shared_key.clone(), ""), Op::put_op_with_lease(usage_key, "", lease)];
         let request: pb::TxnRequest = Txn::when([is_unchanged]).then(puts).into();
         if call_rpc!(remote.call_with_failover(kv.txn(request)))?.succeeded {
             return Ok(address);

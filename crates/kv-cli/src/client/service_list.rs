@@ -96,7 +96,10 @@ impl ServiceListArgs {
         let tenant_services = ctx.and_then(|ctx| {
             let services = tenants.list(&ctx, self.name.as_deref(), tenant);
             let outcome = services.map(|services| (services, ctx.records.is_offline()));
-            ctx.finish_request(&|warning| out.print_warning(warning), outcome)
+            ctx.refresh_local_copy_and_print_warnings(
+                &|warning| out.print_warning(warning),
+                outcome,
+            )
         });
 
         let (services, is_offline) = match tenant_services {
@@ -118,7 +121,7 @@ impl ServiceListArgs {
         if !has_services {
             return printer.print(&announced_addresses);
         }
-        print_combined_list(&announced_addresses, services, printer)
+        print_announcements_and_services(&announced_addresses, services, printer)
     }
 
     /// Lists the announced addresses after listing the tenants' services has failed with `error`.
@@ -142,7 +145,7 @@ impl ServiceListArgs {
     }
 }
 
-fn print_combined_list(
+fn print_announcements_and_services(
     announced_addresses: &Vec<AnnouncedAddress>,
     services: TenantServiceListOutput,
     printer: ResponsePrinter<'_>,

@@ -160,7 +160,7 @@ impl<'a> LeaseSession<'a> {
 
     /// Like `keep_alive_until_stopped`, for something that must never have two holders: the lease
     /// counts as lost before the server can end it. `on_renewal` also gets the current deadlines.
-    pub async fn hold_until_stopped(
+    pub async fn keep_lease_until_signal_or_deadline(
         &mut self,
         on_renewal: impl Fn(LeaseDeadlines),
     ) -> SessionStopReason {

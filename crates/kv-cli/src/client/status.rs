@@ -79,7 +79,11 @@ impl KvStatusArgs {
 
         let mut rows = Vec::new();
         for member in members {
-            let status = take_best_status(&member, &mut statuses, first_member_status.as_ref());
+            let status = take_most_informative_member_status(
+                &member,
+                &mut statuses,
+                first_member_status.as_ref(),
+            );
             rows.push(MemberStatusRow { member, status });
         }
 
@@ -109,7 +113,7 @@ fn fetch_statuses_by_url(
 ///
 /// Takes the answers for the member's client URLs out of `answers_by_url`, and also considers
 /// `first_member_status` if it came from this member.
-fn take_best_status(
+fn take_most_informative_member_status(
     member: &pb::Member,
     answers_by_url: &mut HashMap<String, Result<pb::StatusResponse, StatusQueryError>>,
     first_member_status: Option<&pb::StatusResponse>,

@@ -186,7 +186,7 @@ impl KvCommandStore {
 fn recover_host_records(global: &GlobalOptions) -> Result<()> {
     let interrupt = netpipe_sys::signal::Interrupt::default();
     if let Ok(ctx) = global.build_context(StoreAccessMode::Claim, interrupt) {
-        ctx.records.recover_embedded_store()?;
+        ctx.records.republish_writes_lost_by_embedded_store()?;
     }
     Ok(())
 }

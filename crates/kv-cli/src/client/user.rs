@@ -108,7 +108,7 @@ impl UserSubcommand {
                 } else if let Some(password) = new_user_password {
                     (name, password)
                 } else {
-                    split_or_prompt_password(name, &password_source)?
+                    split_user_and_password_or_prompt(name, &password_source)?
                 };
                 printer.print(&add_user(remote, &name, password, no_password).await?)
             }
@@ -198,7 +198,7 @@ fn user_name_to_json(user: &str) -> OrderedJson {
     json_object! { "user": user }
 }
 
-fn split_or_prompt_password(
+fn split_user_and_password_or_prompt(
     account: String,
     password_source: &PasswordSourceArgs,
 ) -> Result<(String, String)> {
@@ -225,7 +225,7 @@ async fn fetch_and_print_user(
     if detail {
         let mut roles = Vec::new();
         for role in &response.roles {
-            roles.push(role::fetch_with_permissions(remote, role.clone()).await?);
+            roles.push(role::fetch_role_with_permissions(remote, role.clone()).await?);
         }
         role_details = Some(roles);
     }

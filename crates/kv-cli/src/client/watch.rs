@@ -321,7 +321,7 @@ impl PrintedEventCount {
         if self.revision == revision { self.events } else { 0 }
     }
 
-    fn record_events(&mut self, events: &[Event]) {
+    fn count_printed_events(&mut self, events: &[Event]) {
         for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
             if kv.mod_revision != self.revision {
                 *self = Self { revision: kv.mod_revision, events: 0 };
@@ -390,7 +390,7 @@ async fn watch_until_disconnected(
         let duplicate_count = events_to_skip.min(response.events.len());
         response.events.drain(..duplicate_count);
         events_to_skip -= duplicate_count;
-        position.printed.record_events(&response.events);
+        position.printed.count_printed_events(&response.events);
 
         // Do not print the server's confirmation of the watch, or a response whose events were all
         // dropped as repeats. A response that came without events is a progress report, and is

@@ -222,7 +222,7 @@ impl KvProxyArgs {
         let sync_interval = self.endpoints_auto_sync_interval;
         let listen = proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?;
         let gate = (!self.insecure)
-            .then(|| super::root_only::build_proxy_gate(global, &listen, &tls))
+            .then(|| super::root_only::build_root_only_check_for_proxy(global, &listen, &tls))
             .transpose()?;
 
         Ok(ProxyConfig {

@@ -68,7 +68,8 @@ impl SnapshotRestoreArgs {
             }
         }
 
-        let config = MemberConfig::load_and_discover(&flags, &FlagDefaultsProfile::Etcd)?;
+        let config =
+            MemberConfig::load_config_and_discover_members(&flags, &FlagDefaultsProfile::Etcd)?;
         let revision =
             recover::restore_member_from_snapshot(&self.file, self.skip_hash_check, &config)?;
 

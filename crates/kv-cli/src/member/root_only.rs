@@ -10,31 +10,33 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::GlobalOptions;
 use netpipe_kv_server::config::{MemberConfig, MemberTlsConfig, MemberUrl};
 use netpipe_kv_server::tls::ConnectionGate;
-use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_embedded_store_taken_over_by_server;
 use netpipe_sys::tcp_peer;
 
-pub(super) fn build_member_gate(config: &MemberConfig) -> Result<Option<ConnectionGate>> {
+pub(super) fn build_root_only_check_for_server(
+    config: &MemberConfig,
+) -> Result<Option<ConnectionGate>> {
     let serves_host_records = config.local_state_dir.is_some();
     if !serves_host_records || config.insecure {
         return Ok(None);
     }
 
-    if is_any_gated(&config.listen_client, &config.client_tls)
-        || is_any_gated(&config.listen_peer, &config.peer_tls)
+    if has_tcp_url_without_client_cert_auth(&config.listen_client, &config.client_tls)
+        || has_tcp_url_without_client_cert_auth(&config.listen_peer, &config.peer_tls)
     {
-        tcp_peer::require_owner_lookup()?;
+        tcp_peer::require_kernel_reports_socket_uids()?;
     }
     Ok(Some(ConnectionGate::new(require_privileged_peer)))
 }
 
-fn is_any_gated(urls: &[MemberUrl], tls: &MemberTlsConfig) -> bool {
+fn has_tcp_url_without_client_cert_auth(urls: &[MemberUrl], tls: &MemberTlsConfig) -> bool {
     let requires_certificate = |url: &MemberUrl| url.tls && tls.ca.is_some();
     urls.iter().any(|url| url.socket_path().is_none() && !requires_certificate(url))
 }
 
 /// The proxy lends its user and its certificate to its clients. One store has many addresses, so
 /// any endpoint may lead to the host's records once they are in a server.
-pub(super) fn build_proxy_gate(
+pub(super) fn build_root_only_check_for_proxy(
     global: &GlobalOptions,
     urls: &[MemberUrl],
     tls: &MemberTlsConfig,
@@ -42,16 +44,17 @@ pub(super) fn build_proxy_gate(
     let local = global.load_settings().ok().filter(|settings| settings.remote.is_none());
     let state_dir = local.map(|settings| settings.state_dir);
     // A member may take the records over after the proxy has started.
-    let is_open = move || state_dir.as_ref().is_some_and(|dir| !is_taken_over_by_member(dir));
+    let is_open =
+        move || state_dir.as_ref().is_some_and(|dir| !is_embedded_store_taken_over_by_server(dir));
 
-    if !is_open() && is_any_gated(urls, tls) {
-        tcp_peer::require_owner_lookup()?;
+    if !is_open() && has_tcp_url_without_client_cert_auth(urls, tls) {
+        tcp_peer::require_kernel_reports_socket_uids()?;
     }
-    Ok(ConnectionGate::new(require_privileged_peer).open_while(is_open))
+    Ok(ConnectionGate::new(require_privileged_peer).extend_gate_to_admit_all_while(is_open))
 }
 
 fn require_privileged_peer(stream: &TcpStream) -> Result<()> {
-    let owner = tcp_peer::find_peer_owner(stream)
+    let owner = tcp_peer::find_uid_of_local_tcp_peer(stream)
         .or_fail_with(|| "refused a connection, because its user is unknown".into())?;
     let stranger = match (owner, stream.peer_addr()) {
         (Some(user), _) if user.is_root() || user == Uid::effective() => return Ok(()),

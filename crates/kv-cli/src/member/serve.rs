@@ -76,7 +76,7 @@ impl KvServeArgs {
             }
         };
 
-        let config = MemberConfig::load_and_discover(&flags, &defaults)?;
+        let config = MemberConfig::load_config_and_discover_members(&flags, &defaults)?;
         reject_ignored_data_dir(&flags, &config)?;
         Ok(config)
     }
@@ -101,7 +101,7 @@ fn serve_until_stopped(config: MemberConfig) -> Result<()> {
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
     let fabric_state_dir = state_dir_if_fabric_member(&config);
-    let gate = super::root_only::build_member_gate(&config)?;
+    let gate = super::root_only::build_root_only_check_for_server(&config)?;
     let result = runtime.block_on(serve::run_member(config, gate));
 
     if let Err(error) = &result

@@ -60,7 +60,7 @@ impl AuthState {
         Ok(())
     }
 
-    pub fn check_range(
+    pub fn check_key_range_permission(
         &self,
         identity: &UserIdentity,
         key: &[u8],
@@ -103,7 +103,7 @@ impl AuthState {
 
     /// Checks the permissions for a command before it is applied. Auth commands are checked later,
     /// by `apply`. Compaction requires an administrator, because it deletes every user's history.
-    pub fn check_change(
+    pub fn check_state_change_permission(
         &self,
         identity: &UserIdentity,
         change: &StateMachineOperation,
@@ -140,24 +140,28 @@ impl AuthState {
         keys_of_lease: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
         // An empty range end selects the single key.
-        self.check_range(identity, &put.key, &[], PermissionType::Write)?;
+        self.check_key_range_permission(identity, &put.key, &[], PermissionType::Write)?;
         // The lease id 0 means that the key is put without a lease.
         if self.enabled && put.lease != 0 {
             self.check_lease_write(identity, &keys_of_lease(put.lease)?)?;
         }
         if put.prev_kv {
-            self.check_range(identity, &put.key, &[], PermissionType::Read)?;
+            self.check_key_range_permission(identity, &put.key, &[], PermissionType::Read)?;
         }
         Ok(())
     }
 
     /// Checks a delete. The user needs write access to the range, and read access if `prev_kv` is
     /// set.
-    pub fn check_delete(&self, identity: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
+    pub fn check_delete_permission(
+        &self,
+        identity: &UserIdentity,
+        delete: &DeleteRequest,
+    ) -> EtcdResult {
         let DeleteRequest { key, range_end, .. } = delete;
-        self.check_range(identity, key, range_end, PermissionType::Write)?;
+        self.check_key_range_permission(identity, key, range_end, PermissionType::Write)?;
         if delete.prev_kv {
-            self.check_range(identity, key, range_end, PermissionType::Read)?;
+            self.check_key_range_permission(identity, key, range_end, PermissionType::Read)?;
         }
         Ok(())
     }
@@ -175,16 +179,26 @@ impl AuthState {
         }
 
         for compare in &txn.compares {
-            self.check_range(identity, &compare.key, &compare.range_end, PermissionType::Read)?;
+            self.check_key_range_permission(
+                identity,
+                &compare.key,
+                &compare.range_end,
+                PermissionType::Read,
+            )?;
         }
 
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Range(range) => {
-                    self.check_range(identity, &range.key, &range.range_end, PermissionType::Read)?;
+                    self.check_key_range_permission(
+                        identity,
+                        &range.key,
+                        &range.range_end,
+                        PermissionType::Read,
+                    )?;
                 }
                 Op::Put(put) => self.check_put(identity, put, keys_of_lease)?,
-                Op::DeleteRange(delete) => self.check_delete(identity, delete)?,
+                Op::DeleteRange(delete) => self.check_delete_permission(identity, delete)?,
                 Op::Txn(txn) => self.check_txn(identity, txn, keys_of_lease)?,
             }
         }
@@ -194,15 +208,15 @@ impl AuthState {
 
     /// Checks the permission to revoke or renew a lease: write access to all its keys.
     pub fn check_lease_write(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
-        self.check_keys(identity, keys, PermissionType::Write)
+        self.check_permission_for_each_key(identity, keys, PermissionType::Write)
     }
 
     /// Checks the permission to list a lease's keys: read access to all of them.
     pub fn check_lease_read(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
-        self.check_keys(identity, keys, PermissionType::Read)
+        self.check_permission_for_each_key(identity, keys, PermissionType::Read)
     }
 
-    fn check_keys(
+    fn check_permission_for_each_key(
         &self,
         identity: &UserIdentity,
         keys: &[Vec<u8>],
@@ -212,7 +226,7 @@ impl AuthState {
             return Ok(());
         }
         for key in keys {
-            self.check_range(identity, key, &[], access)?;
+            self.check_key_range_permission(identity, key, &[], access)?;
         }
         Ok(())
     }

@@ -4,13 +4,13 @@
 //! Its *auth revision* counts those changes. A request's identity carries the revision at which it
 //! was authenticated, so that an outdated one is refused.
 //!
-//! The state machine checks each command ([`AuthState::check_change`]). For the following requests,
+//! The state machine checks each command ([`AuthState::check_state_change_permission`]). For the following requests,
 //! the gRPC service runs the checks itself:
 //!
 //! | request | check |
 //! |---|---|
-//! | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_auth_revision` |
-//! | Watch (create) | `check_range` with [`PermissionType::Read`]; a refusal cancels the watch |
+//! | Range, read-only Txn | `check_key_range_permission`, `check_txn`; after the read `check_auth_revision` |
+//! | Watch (create) | `check_key_range_permission` with [`PermissionType::Read`]; a refusal cancels the watch |
 //! | LeaseKeepAlive | `check_authenticated`, `check_lease_write` with the lease's keys |
 //! | LeaseTimeToLive | `check_authenticated` |
 //! | LeaseTimeToLive that lists the keys | also `check_lease_read`, `check_auth_revision` |
@@ -45,7 +45,7 @@ pub use password::DEFAULT_BCRYPT_COST;
 use password::PasswordHasher;
 pub use rows::{ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_enabled_and_revision};
 use simple_token::SimpleTokens;
-pub use simple_token::generate_token_prefix;
+pub use simple_token::generate_random_token_prefix;
 pub use state::{AuthState, AuthUser};
 
 use super::error::{EtcdError, EtcdResult};
@@ -211,7 +211,7 @@ impl AuthStore {
         let index =
             simple_token::parse_token_raft_index(token).ok_or(EtcdError::InvalidAuthToken)?;
         let look_up_user =
-            || lock_ignoring_poison(&self.tokens).renew_and_get_user(token, Instant::now());
+            || lock_ignoring_poison(&self.tokens).renew_token_and_get_user(token, Instant::now());
         if let Some(user) = look_up_user() {
             return Ok(user);
         }

@@ -57,7 +57,7 @@ impl AuthState {
     /// Adds one row to the state. Returns `None` if the row is damaged.
     fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         if key == SETTINGS_KEY {
-            return self.load_settings(value);
+            return self.load_auth_enabled_flag_and_revision(value);
         }
 
         if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
@@ -70,7 +70,7 @@ impl AuthState {
     }
 
     /// The reverse of `encode_enabled_and_revision`. Returns `None` if `value` is damaged.
-    fn load_settings(&mut self, value: &[u8]) -> Option<()> {
+    fn load_auth_enabled_flag_and_revision(&mut self, value: &[u8]) -> Option<()> {
         let (enabled, revision) = value.split_first()?;
         self.enabled = *enabled == 1;
         self.revision = u64::from_be_bytes(revision.try_into().ok()?);

@@ -48,7 +48,7 @@ impl SimpleTokens {
 
     /// Returns the token's user and renews the token, or returns `None` if the token is unknown or
     /// expired.
-    pub(super) fn renew_and_get_user(&mut self, token: &str, now: Instant) -> Option<String> {
+    pub(super) fn renew_token_and_get_user(&mut self, token: &str, now: Instant) -> Option<String> {
         let (user, expiry) = self.users.get_mut(token)?;
         if *expiry <= now {
             self.users.remove(token);
@@ -87,7 +87,7 @@ impl SimpleTokens {
     }
 }
 
-pub fn generate_token_prefix() -> Result<String> {
+pub fn generate_random_token_prefix() -> Result<String> {
     let provider: CryptoProvider = crypto_provider();
     let mut prefix = String::with_capacity(TOKEN_PREFIX_LEN);
     let mut bytes = [0; 64];
@@ -126,12 +126,12 @@ mod tests {
         tokens.add("a.1".to_owned(), "alice", time_at(0));
         tokens.add("b.2".to_owned(), "bob", time_at(0));
 
-        assert_eq!(tokens.renew_and_get_user("a.1", time_at(9)).as_deref(), Some("alice"));
-        assert_eq!(tokens.renew_and_get_user("a.1", time_at(18)).as_deref(), Some("alice"));
-        assert_eq!(tokens.renew_and_get_user("b.2", time_at(18)), None);
-        assert_eq!(tokens.renew_and_get_user("a.1", time_at(28)), None);
+        assert_eq!(tokens.renew_token_and_get_user("a.1", time_at(9)).as_deref(), Some("alice"));
+        assert_eq!(tokens.renew_token_and_get_user("a.1", time_at(18)).as_deref(), Some("alice"));
+        assert_eq!(tokens.renew_token_and_get_user("b.2", time_at(18)), None);
+        assert_eq!(tokens.renew_token_and_get_user("a.1", time_at(28)), None);
         // The expired token was removed, so it is unknown even at an earlier time.
-        assert_eq!(tokens.renew_and_get_user("a.1", time_at(0)), None);
+        assert_eq!(tokens.renew_token_and_get_user("a.1", time_at(0)), None);
     }
 
     #[test]
@@ -143,12 +143,12 @@ mod tests {
         }
 
         tokens.revoke_for_user("alice");
-        assert_eq!(tokens.renew_and_get_user("a.1", now), None);
-        assert_eq!(tokens.renew_and_get_user("a.2", now), None);
-        assert_eq!(tokens.renew_and_get_user("b.3", now).as_deref(), Some("bob"));
+        assert_eq!(tokens.renew_token_and_get_user("a.1", now), None);
+        assert_eq!(tokens.renew_token_and_get_user("a.2", now), None);
+        assert_eq!(tokens.renew_token_and_get_user("b.3", now).as_deref(), Some("bob"));
 
         tokens.revoke_all();
-        assert_eq!(tokens.renew_and_get_user("b.3", now), None);
+        assert_eq!(tokens.renew_token_and_get_user("b.3", now), None);
     }
 
     #[test]
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn prefixes_are_letters_and_differ() {
         let prefixes: std::collections::HashSet<_> =
-            (0..100).map(|_| generate_token_prefix().unwrap()).collect();
+            (0..100).map(|_| generate_random_token_prefix().unwrap()).collect();
         assert_eq!(prefixes.len(), 100);
         for prefix in prefixes {
             assert_eq!(prefix.len(), TOKEN_PREFIX_LEN);

@@ -134,7 +134,7 @@ impl AuthState {
             return NO_CHANGE;
         }
         self.enabled = false;
-        self.finish_change(&ChangedNames::default())
+        self.bump_revision_and_build_changed_rows(&ChangedNames::default())
     }
 
     /// Builds the login token `prefix.index` for the user `name`, who must exist and have a
@@ -177,7 +177,7 @@ impl AuthState {
             roles: Vec::new(),
         };
         self.users.insert(name.to_owned(), user);
-        Ok(self.finish_user_change(name))
+        Ok(self.bump_revision_for_changed_user(name))
     }
 
     fn delete_user(&mut self, name: &str) -> EtcdResult<AuthCommandEffects> {
@@ -187,7 +187,7 @@ impl AuthState {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         self.users.remove(name).ok_or(EtcdError::UserNotFound)?;
-        Ok(self.finish_user_change(name))
+        Ok(self.bump_revision_for_changed_user(name))
     }
 
     fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthCommandEffects> {
@@ -197,7 +197,7 @@ impl AuthState {
         if !user.no_password {
             hash.clone_into(&mut user.hash);
         }
-        Ok(self.finish_user_change(name))
+        Ok(self.bump_revision_for_changed_user(name))
     }
 
     fn grant_role(&mut self, user_name: &str, role: &str) -> EtcdResult<AuthCommandEffects> {
@@ -213,7 +213,7 @@ impl AuthState {
 
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
-        Ok(self.finish_user_change(user_name))
+        Ok(self.bump_revision_for_changed_user(user_name))
     }
 
     fn revoke_role(&mut self, user_name: &str, role: &str) -> EtcdResult<AuthCommandEffects> {
@@ -227,7 +227,7 @@ impl AuthState {
             return Err(EtcdError::RoleNotGranted);
         }
         user.roles.retain(|role_name| role_name != role);
-        Ok(self.finish_user_change(user_name))
+        Ok(self.bump_revision_for_changed_user(user_name))
     }
 
     fn add_role(&mut self, name: &str) -> EtcdResult<AuthCommandEffects> {
@@ -238,7 +238,7 @@ impl AuthState {
             return Err(EtcdError::RoleAlreadyExists);
         }
         self.roles.insert(name.to_owned(), Vec::new());
-        Ok(self.finish_change(&ChangedNames { users: &[], roles: &[name] }))
+        Ok(self.bump_revision_and_build_changed_rows(&ChangedNames { users: &[], roles: &[name] }))
     }
 
     fn delete_role(&mut self, role: &str) -> EtcdResult<AuthCommandEffects> {
@@ -255,7 +255,10 @@ impl AuthState {
         }
 
         let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
-        Ok(self.finish_change(&ChangedNames { users: &affected_users, roles: &[role] }))
+        Ok(self.bump_revision_and_build_changed_rows(&ChangedNames {
+            users: &affected_users,
+            roles: &[role],
+        }))
     }
 
     fn grant_permission(
@@ -285,7 +288,7 @@ impl AuthState {
             permissions.sort_by(|left, right| left.key.cmp(&right.key));
         }
 
-        Ok(self.finish_role_change(role))
+        Ok(self.refresh_role_users_and_bump_revision(role))
     }
 
     /// Removes the permission of `role` for exactly this range. Permissions for ranges that merely
@@ -303,7 +306,7 @@ impl AuthState {
             return Err(EtcdError::PermissionNotGranted);
         }
 
-        Ok(self.finish_role_change(role))
+        Ok(self.refresh_role_users_and_bump_revision(role))
     }
 
     fn user_mut(&mut self, name: &str) -> EtcdResult<&mut AuthUser> {
@@ -324,15 +327,15 @@ impl AuthState {
 
     /// The role's users get new permitted ranges. Their rows are not rewritten, because a user's
     /// row has just the names of the user's roles.
-    fn finish_role_change(&mut self, role: &str) -> AuthCommandEffects {
+    fn refresh_role_users_and_bump_revision(&mut self, role: &str) -> AuthCommandEffects {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
-        self.finish_change(&ChangedNames { users: &[], roles: &[role] })
+        self.bump_revision_and_build_changed_rows(&ChangedNames { users: &[], roles: &[role] })
     }
 
-    fn finish_user_change(&mut self, user: &str) -> AuthCommandEffects {
-        self.finish_change(&ChangedNames { users: &[user], roles: &[] })
+    fn bump_revision_for_changed_user(&mut self, user: &str) -> AuthCommandEffects {
+        self.bump_revision_and_build_changed_rows(&ChangedNames { users: &[user], roles: &[] })
     }
 
     /// Completes a change: increments the auth revision, and recomputes the permitted ranges of the
@@ -341,7 +344,10 @@ impl AuthState {
     /// Returns the rows of the changed users and roles, and the settings row, which stores
     /// `enabled` and the auth revision. For a user or role that no longer exists, the row is a
     /// deletion.
-    fn finish_change(&mut self, changed: &ChangedNames<'_>) -> AuthCommandEffects {
+    fn bump_revision_and_build_changed_rows(
+        &mut self,
+        changed: &ChangedNames<'_>,
+    ) -> AuthCommandEffects {
         let ChangedNames { users, roles } = *changed;
         self.revision += 1;
         for name in users {

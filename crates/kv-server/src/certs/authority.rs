@@ -14,7 +14,7 @@ use webpki::{EndEntityCert, anchor_from_trusted_cert};
 
 use super::files::CertDirectory;
 use super::{CertPurpose, CertSummary, build_distinguished_name};
-use crate::auth::generate_token_prefix;
+use crate::auth::generate_random_token_prefix;
 use crate::tls;
 use netpipe_base::{Error, Result, since_epoch};
 use netpipe_store::etcd::crypto_provider;
@@ -77,7 +77,7 @@ impl ClusterCa {
 
         // The random letters give each CA a distinct name. They have nothing to do with auth
         // tokens, except for sharing the generator.
-        let name = format!("netpipe CA {}", generate_token_prefix()?);
+        let name = format!("netpipe CA {}", generate_random_token_prefix()?);
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(creation_error)?;
         let mut params = build_ca_params(&name);
         let last_valid_day = set_cert_validity_period(&mut params, CA_VALIDITY_DAYS);
@@ -106,7 +106,7 @@ impl ClusterCa {
         let key_pair =
             KeyPair::from_pem(&key_pem).map_err(|cause| unusable_file_error(&key_path, cause))?;
 
-        let keys_match = has_public_key_of(&cert, &key_pair)
+        let keys_match = cert_matches_key_pair(&cert, &key_pair)
             .map_err(|cause| unusable_file_error(&cert_path, cause))?;
         if !keys_match {
             return Err(Error::failed(format!(
@@ -166,7 +166,7 @@ impl ClusterCa {
     }
 }
 
-fn has_public_key_of(
+fn cert_matches_key_pair(
     cert: &CertificateDer<'_>,
     key_pair: &KeyPair,
 ) -> std::result::Result<bool, webpki::Error> {

@@ -65,7 +65,7 @@ pub struct CertSummary {
 }
 
 impl CertGenerationOptions {
-    fn requests_member_certs(&self) -> bool {
+    fn wants_server_and_peer_certs(&self) -> bool {
         self.users.is_empty()
     }
 }
@@ -88,7 +88,7 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     check_validity_days(options.days)?;
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
-    if let Some(path) = find_existing_file(&directory, &leaves) {
+    if let Some(path) = find_existing_cert_or_key_file(&directory, &leaves) {
         check_overwrite_allowed(options, &path)?;
     }
 
@@ -141,7 +141,10 @@ fn check_validity_days(days: u32) -> Result<()> {
     Ok(())
 }
 
-fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Option<PathBuf> {
+fn find_existing_cert_or_key_file(
+    directory: &CertDirectory,
+    leaves: &[LeafCertSpec],
+) -> Option<PathBuf> {
     leaves
         .iter()
         .flat_map(|leaf| {
@@ -161,7 +164,7 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
             .with_hint("pass --force to renew it with the same CA"));
     }
 
-    if options.requests_member_certs() && options.hosts.is_empty() {
+    if options.wants_server_and_peer_certs() && options.hosts.is_empty() {
         return Err(Error::usage(format!(
             "{path} exists, and a new one would be only for this host"
         ))
@@ -171,7 +174,7 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
 }
 
 fn build_leaf_specs(options: &CertGenerationOptions) -> Result<Vec<LeafCertSpec>> {
-    if options.requests_member_certs() {
+    if options.wants_server_and_peer_certs() {
         return Ok(build_member_leaf_specs());
     }
     options.users.iter().map(|user| build_client_leaf_spec(user)).collect()
@@ -258,7 +261,7 @@ impl LeafCertSpec {
     ) -> Result<CertSummary> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(|cause| self.creation_error(cause))?;
-        let mut params = self.build_params(alt_names);
+        let mut params = self.build_leaf_cert_params(alt_names);
         let last_valid_day = authority::set_cert_validity_period(&mut params, days);
 
         let cert = authority.sign(&params, &key)?;
@@ -275,7 +278,7 @@ impl LeafCertSpec {
         })
     }
 
-    fn build_params(&self, alt_names: &[SanType]) -> CertificateParams {
+    fn build_leaf_cert_params(&self, alt_names: &[SanType]) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.common_name);
         params.use_authority_key_identifier_extension = true;

@@ -97,7 +97,7 @@ impl RawFlagValueParser<'_> {
             return Ok(None);
         }
 
-        if !is_valid_token(token) {
+        if !is_valid_discovery_token(token) {
             return Err(Error::usage("--discovery has no token")
                 .with_hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
@@ -161,7 +161,7 @@ impl RawFlagValueParser<'_> {
     }
 }
 
-fn is_valid_token(token: &str) -> bool {
+fn is_valid_discovery_token(token: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
     (1..=MAX_TOKEN_LEN).contains(&token.len()) && token.chars().all(is_allowed)
 }
@@ -183,7 +183,7 @@ impl ClusterDiscoveryClient {
 
     /// Returns the number of founding members. Fails if the store has no positive number for this
     /// token.
-    fn read_cluster_size(&self) -> Result<usize> {
+    fn read_expected_cluster_size(&self) -> Result<usize> {
         let size = self.kv.get(cluster_size_key(&self.token).as_bytes())?;
         // The size is stored as decimal text. A value that is not a number counts as a missing key.
         let size = size.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.trim().parse().ok());
@@ -198,7 +198,7 @@ impl ClusterDiscoveryClient {
         name: &str,
         own_urls: &[MemberUrl],
     ) -> Result<PeerUrlsByName> {
-        let size = self.read_cluster_size()?;
+        let size = self.read_expected_cluster_size()?;
         let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
         let own_key = self.register(&prefix, name, own_urls)?;
         self.wait_for_founders(&prefix, &own_key, size)
@@ -294,7 +294,7 @@ impl ClusterDiscoveryClient {
             let connection = self.client_config.connect().await;
             let outcome = match &connection {
                 Ok(connection) => {
-                    let watch = wait_for_prefix_event(connection, prefix, revision);
+                    let watch = wait_for_change_under_key_prefix(connection, prefix, revision);
                     tokio::time::timeout(WATCH_IDLE_TIMEOUT, watch)
                         .await
                         .unwrap_or(WatchOutcome::Idle)
@@ -319,7 +319,7 @@ enum WatchOutcome {
     Failed,
 }
 
-async fn wait_for_prefix_event(
+async fn wait_for_change_under_key_prefix(
     connection: &EtcdConnection,
     prefix: &str,
     revision: i64,

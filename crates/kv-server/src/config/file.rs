@@ -67,14 +67,14 @@ impl ConfigFileParser {
                 let list = self.list.take().unwrap_or_default();
                 self.set_flag_value(&list.join(","))?;
             }
-            Event::Scalar(value, ..) => self.handle_scalar(value)?,
+            Event::Scalar(value, ..) => self.store_yaml_scalar_as_key_or_value(value)?,
             Event::Alias(_) => return Err(Error::usage("aliases are not supported")),
             _ => {}
         }
         Ok(())
     }
 
-    fn handle_scalar(&mut self, text: &str) -> Result<()> {
+    fn store_yaml_scalar_as_key_or_value(&mut self, text: &str) -> Result<()> {
         if let Some(list) = &mut self.list {
             list.push(text.to_owned());
         } else if self.key.is_some() {

@@ -22,13 +22,13 @@ pub(super) struct RawFlagValueParser<'a> {
 
 impl RawFlagValueParser<'_> {
     /// Returns the flag's value, or `None` if the flag is unset or empty.
-    fn explicit_value(&self, name: &str) -> Option<&str> {
+    fn flag_value_if_set(&self, name: &str) -> Option<&str> {
         self.flags.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     pub(super) fn value_or_default(&self, name: &str) -> &str {
         let default = || server_flags::find_flag_definition(name).map_or("", |flag| flag.default);
-        self.explicit_value(name).unwrap_or_else(default)
+        self.flag_value_if_set(name).unwrap_or_else(default)
     }
 
     fn invalid_value_error(name: &str, value: &str, reason: &str) -> Error {
@@ -82,7 +82,7 @@ impl RawFlagValueParser<'_> {
         listen_urls: &[MemberUrl],
         tls: &MemberTlsConfig,
     ) -> Result<Vec<MemberUrl>> {
-        if let Some(urls) = self.explicit_value("advertise-client-urls") {
+        if let Some(urls) = self.flag_value_if_set("advertise-client-urls") {
             return url::parse_tcp_and_unix_urls(urls, tls.is_enabled());
         }
 
@@ -95,7 +95,7 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn parse_path(&self, name: &str) -> Option<PathBuf> {
-        self.explicit_value(name).map(PathBuf::from)
+        self.flag_value_if_set(name).map(PathBuf::from)
     }
 
     pub(super) fn parse_list(&self, name: &str) -> Vec<String> {
@@ -121,7 +121,7 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
-        let filter = match self.explicit_value("log-level").unwrap_or("warn") {
+        let filter = match self.flag_value_if_set("log-level").unwrap_or("warn") {
             "debug" => "debug",
             "info" => "info",
             "warn" => "warn",
@@ -155,7 +155,7 @@ impl RawFlagValueParser<'_> {
     /// Returns the allowed CORS origins. etcd allows all by default; netpipe allows none, because
     /// otherwise any page in a browser on this host could use the store.
     pub(super) fn cors_origins(&self, profile: &FlagDefaultsProfile) -> Vec<String> {
-        match (self.explicit_value("cors"), profile) {
+        match (self.flag_value_if_set("cors"), profile) {
             (None, FlagDefaultsProfile::Netpipe { .. }) => Vec::new(),
             _ => self.parse_list("cors"),
         }
@@ -196,7 +196,7 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn member_name(&self, profile: &FlagDefaultsProfile) -> Result<String> {
-        let name = match (self.explicit_value("name"), profile) {
+        let name = match (self.flag_value_if_set("name"), profile) {
             (Some(name), _) => name,
             (None, FlagDefaultsProfile::Etcd) => "default",
             (None, FlagDefaultsProfile::Netpipe { host, .. }) => host,
@@ -227,7 +227,7 @@ impl RawFlagValueParser<'_> {
         listen_urls: &[MemberUrl],
         tls: &MemberTlsConfig,
     ) -> Result<Vec<MemberUrl>> {
-        match self.explicit_value(name) {
+        match self.flag_value_if_set(name) {
             Some(urls) => url::parse_url_list(urls, tls.is_enabled()),
             None => Ok(listen_urls.to_vec()),
         }
@@ -240,7 +240,7 @@ impl RawFlagValueParser<'_> {
         own_name: &str,
         own_urls: &[MemberUrl],
     ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {
-        let Some(text) = self.explicit_value("initial-cluster") else {
+        let Some(text) = self.flag_value_if_set("initial-cluster") else {
             return Ok(BTreeMap::from([(own_name.into(), own_urls.to_vec())]));
         };
 
@@ -300,7 +300,7 @@ impl RawFlagValueParser<'_> {
     /// non-default value.
     pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
         let is_overridden = |flag: &&server_flags::ServerFlagDefinition| {
-            self.explicit_value(flag.name).is_some_and(|value| value != flag.default)
+            self.flag_value_if_set(flag.name).is_some_and(|value| value != flag.default)
         };
         server_flags::FLAGS
             .iter()

@@ -196,7 +196,10 @@ pub type RawFlags = BTreeMap<&'static str, String>;
 impl MemberConfig {
     /// Builds the configuration from `flags`, and runs member discovery if requested. As in etcd,
     /// `--config-file` replaces all other flags.
-    pub fn load_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
+    pub fn load_config_and_discover_members(
+        flags: &RawFlags,
+        profile: &FlagDefaultsProfile,
+    ) -> Result<Self> {
         match flags.get("config-file").filter(|path| !path.is_empty()) {
             Some(path) => Self::parse_flags_and_discover(&read_config_file(path)?, profile),
             None => Self::parse_flags_and_discover(flags, profile),
@@ -206,7 +209,7 @@ impl MemberConfig {
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
         let parser = RawFlagValueParser { flags };
         let local_member = LocalMember::parse(&parser, profile)?;
-        let initial_cluster = local_member.find_initial_cluster(&parser)?;
+        let initial_cluster = local_member.discover_or_parse_initial_cluster(&parser)?;
         Self::parse_remaining_flags(&parser, profile, local_member, initial_cluster)?.validate()
     }
 
@@ -387,7 +390,7 @@ impl LocalMember {
     /// Returns the initial members' peer URLs by name, from discovery or else `--initial-cluster`.
     ///
     /// Discovery through another store blocks until all of these members have registered there.
-    fn find_initial_cluster(
+    fn discover_or_parse_initial_cluster(
         &self,
         parser: &RawFlagValueParser<'_>,
     ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {

@@ -43,7 +43,7 @@ pub fn reject_flags_that_refuse_peers(flags: &RawFlags) -> Result<()> {
 }
 
 impl MemberConfig {
-    pub(crate) fn starts_with_other_members(&self) -> bool {
+    pub(crate) fn is_configured_for_multi_member_cluster(&self) -> bool {
         self.initial_cluster.len() > 1 || self.bootstrap == InitialClusterState::Existing
     }
 }

@@ -133,7 +133,7 @@ impl Appender {
         }
 
         let offset = self.tail;
-        self.ensure_write_buffer().extend_from_slice(bytes);
+        self.ensure_current_segment_write_buffer().extend_from_slice(bytes);
         self.tail += bytes.len() as u64;
         Ok(RecordLocation {
             segment: self.current.number,
@@ -146,13 +146,13 @@ impl Appender {
         self.current.size.saturating_sub(self.tail)
     }
 
-    fn ensure_write_buffer(&mut self) -> &mut Vec<u8> {
-        self.queue_write_for_current_segment();
+    fn ensure_current_segment_write_buffer(&mut self) -> &mut Vec<u8> {
+        self.ensure_write_queued_for_segment();
         let last = self.queue.len() - 1;
         &mut self.queue[last].bytes
     }
 
-    fn queue_write_for_current_segment(&mut self) {
+    fn ensure_write_queued_for_segment(&mut self) {
         let is_queued =
             self.queue.last().is_some_and(|write| write.segment.number == self.current.number);
         if !is_queued {
@@ -177,7 +177,7 @@ impl Appender {
 
         // Queue a write for the old segment, even if empty, so that it is synced before the new
         // segment starts.
-        self.queue_write_for_current_segment();
+        self.ensure_write_queued_for_segment();
 
         // The spare becomes the current segment at once, although its file keeps the spare's name
         // until the batch is written.
@@ -187,8 +187,10 @@ impl Appender {
 
         // Each segment opens with a metadata record. Like every queued record, it gets its checksum
         // when the batch is written.
-        let metadata_record =
-            record::encode_without_checksum(LogRecordKind::Metadata, &metadata.with_new_salt())?;
+        let metadata_record = record::encode_without_checksum(
+            LogRecordKind::Metadata,
+            &metadata.clone_with_new_checksum_salt(),
+        )?;
         self.tail = FIRST_RECORD_OFFSET + metadata_record.len() as u64;
         self.segments.insert(segment.number, segment.clone());
         self.current = segment.clone();
@@ -214,7 +216,7 @@ impl Appender {
         self.queue.iter().any(SegmentWrite::starts_new_segment)
     }
 
-    pub(super) fn take_batch(&mut self) -> LogWriteBatch {
+    pub(super) fn take_queued_writes_as_batch(&mut self) -> LogWriteBatch {
         LogWriteBatch {
             writes: std::mem::take(&mut self.queue),
             last_checksum: self.last_checksum,

@@ -53,13 +53,13 @@ impl EntryIndex {
         self.first_index + self.locations.len() as u64
     }
 
-    pub(super) fn oldest_location(&self) -> Option<RecordLocation> {
+    pub(super) fn oldest_entry_disk_location(&self) -> Option<RecordLocation> {
         self.locations.front().copied()
     }
 
     /// Returns whether an entry with `index` may be appended next. `purged` is the last purged
     /// entry; a log that is empty and was never purged accepts any index.
-    pub(super) fn is_next_index(&self, index: u64, purged: Option<LogId>) -> bool {
+    pub(super) fn can_append_at_index(&self, index: u64, purged: Option<LogId>) -> bool {
         if !self.locations.is_empty() {
             return index == self.next_index();
         }
@@ -102,7 +102,7 @@ impl EntryIndex {
     /// Removes the entries whose records are at or after `position`, and returns whether there were
     /// any. The caller must then call `set_last_log_id`, because the ids of uncached entries are
     /// only on disk.
-    pub(super) fn truncate_from_position(&mut self, position: u64) -> bool {
+    pub(super) fn drop_entries_from_disk_position(&mut self, position: u64) -> bool {
         let len_before = self.locations.len();
         while let Some(last) = self.locations.back()
             && last.position() >= position
@@ -141,18 +141,18 @@ impl EntryIndex {
     fn evict_first_if_cached(&mut self) {
         // The cache holds the newest entries, so the log's first entry is cached just when all
         // entries are.
-        if self.uncached_count() == 0 {
+        if self.count_uncached_entries() == 0 {
             self.evict_oldest_cached();
         }
     }
 
     /// Returns the number of entries, at the start of the log, that are only on disk.
-    fn uncached_count(&self) -> usize {
+    fn count_uncached_entries(&self) -> usize {
         self.locations.len() - self.cache.len()
     }
 
     fn oldest_cached_location(&self) -> Option<RecordLocation> {
-        self.locations.get(self.uncached_count()).copied()
+        self.locations.get(self.count_uncached_entries()).copied()
     }
 
     fn evict_oldest_cached(&mut self) {
@@ -177,14 +177,14 @@ impl EntryIndex {
     /// Looks up the existing entries in `range`. Returns the locations of the older entries, which
     /// must be read from disk, and the cached entries. The result is cut to `limit` bytes of
     /// records, but has at least one entry.
-    pub(super) fn lookup_range(
+    pub(super) fn find_cached_and_on_disk_entries(
         &self,
         range: &Range<u64>,
         limit: u64,
     ) -> (Vec<RecordLocation>, Vec<Entry>) {
-        let slots = self.find_slots(range, limit);
+        let slots = self.raft_indexes_to_deque_range(range, limit);
 
-        let uncached_count = self.uncached_count();
+        let uncached_count = self.count_uncached_entries();
         let first_cached = uncached_count.clamp(slots.start, slots.end);
         let on_disk = self.locations.range(slots.start..first_cached);
         let cached = self
@@ -198,27 +198,28 @@ impl EntryIndex {
     /// Converts Raft indexes to slots, which are subscripts of `self.locations`. Omits the entries
     /// that do not exist. The result is cut to `limit` bytes of records, but keeps at least one
     /// entry if any exists.
-    fn find_slots(&self, indexes: &Range<u64>, limit: u64) -> Range<usize> {
+    fn raft_indexes_to_deque_range(&self, indexes: &Range<u64>, limit: u64) -> Range<usize> {
         let start_index = indexes.start.max(self.first_index);
         let end_index = indexes.end.min(self.next_index());
         if start_index >= end_index {
             return 0..0;
         }
 
-        let slots = self.slot_of(start_index)..self.slot_of(end_index);
+        let slots = self.raft_index_to_deque_offset(start_index)
+            ..self.raft_index_to_deque_offset(end_index);
         // `u64::MAX` stands for no limit, which saves adding up the sizes.
         if limit == u64::MAX {
             return slots;
         }
-        let count = self.count_within_limit(slots.clone(), limit).max(1);
+        let count = self.count_entries_within_byte_limit(slots.clone(), limit).max(1);
         slots.start..slots.start + count
     }
 
-    fn slot_of(&self, index: u64) -> usize {
+    fn raft_index_to_deque_offset(&self, index: u64) -> usize {
         usize::try_from(index - self.first_index).unwrap_or(usize::MAX)
     }
 
-    fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> usize {
+    fn count_entries_within_byte_limit(&self, slots: Range<usize>, limit: u64) -> usize {
         let mut bytes = 0;
         let mut count = 0;
         for location in self.locations.range(slots) {

@@ -54,7 +54,7 @@ enum FlushOutcome {
 impl RaftLog {
     /// Applies `change`, and waits until its records are durable. `change` may queue up to
     /// `MAX_RECORDS_PER_CHANGE` records.
-    pub(super) async fn update_and_sync(
+    pub(super) async fn change_state_and_wait_for_fsync(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -80,7 +80,7 @@ impl RaftLog {
         // stands for any kind of record other than an entry.
         let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; MAX_RECORDS_PER_CHANGE];
         let mut state =
-            self.0.lock_state_with_room_for(LogRecordKind::Metadata, &record_lens).await?;
+            self.0.preallocate_room_and_lock_state(LogRecordKind::Metadata, &record_lens).await?;
         let needs_flush = change(&mut state)?;
         drop(state);
 
@@ -92,7 +92,7 @@ impl RaftLog {
 }
 
 impl RaftLogInner {
-    pub(super) async fn lock_state_with_room_for(
+    pub(super) async fn preallocate_room_and_lock_state(
         self: &Arc<Self>,
         kind: LogRecordKind,
         record_lens: &[usize],
@@ -130,7 +130,7 @@ impl RaftLogInner {
         }
     }
 
-    fn can_flush_inline(&self) -> bool {
+    fn is_fsync_fast_enough_to_run_inline(&self) -> bool {
         let state = self.lock_state();
         // A batch that starts a new segment file takes several syncs, so it is slow even on a fast
         // disk.
@@ -160,7 +160,7 @@ impl RaftLogInner {
         let mut flush = self.lock_state().take_pending_flush();
         let result = match self.write_batch(&mut flush, policy) {
             Ok(()) => Ok(()),
-            Err(error) => Err(self.fail_log(&mut flush, &error)),
+            Err(error) => Err(self.roll_back_flush_and_mark_log_failed(&mut flush, &error)),
         };
         flush.waiters.notify_all(&result);
 
@@ -190,7 +190,11 @@ impl RaftLogInner {
     /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Also moves
     /// the callbacks that wait for later records to `flush`, and returns the error to report to all
     /// of them.
-    fn fail_log(&self, flush: &mut PendingLogFlush, cause: &io::Error) -> io::Error {
+    fn roll_back_flush_and_mark_log_failed(
+        &self,
+        flush: &mut PendingLogFlush,
+        cause: &io::Error,
+    ) -> io::Error {
         // The waiters are about to be told that the write failed, so a restart should not find the
         // batch in the log.
         flush.batch.zero_first_record_header();
@@ -242,7 +246,7 @@ impl RaftLogInner {
         io::Error::new(kind, text)
     }
 
-    pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
+    pub(super) fn schedule_commit_index_write(self: &Arc<Self>) {
         // In inline mode there are no timers, so the hint waits for the next flush or for the log
         // to close.
         if self.settings.run_inline {
@@ -254,14 +258,14 @@ impl RaftLogInner {
         }
 
         match Handle::try_current() {
-            Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
+            Ok(handle) => drop(handle.spawn(write_commit_index_after_delay(Arc::downgrade(self)))),
             Err(_) => self.lock_state().commit_hint_timer_running = false,
         }
     }
 
     /// `Break` means that the timer is done. `Continue` means that another flush is running or
     /// scheduled, so the timer must try again later.
-    fn try_write_commit_hint(self: &Arc<Self>) -> ControlFlow<()> {
+    fn try_write_commit_index(self: &Arc<Self>) -> ControlFlow<()> {
         {
             let mut state = self.lock_state();
             // Another flush has already taken the hint along, or the log accepts no more writes.
@@ -314,7 +318,7 @@ async fn yield_then_flush(flush_guard: RunOnDrop) {
         tokio::task::yield_now().await;
     }
 
-    if flush_guard.log.can_flush_inline() {
+    if flush_guard.log.is_fsync_fast_enough_to_run_inline() {
         flush_guard.run();
     } else {
         tokio::task::spawn_blocking(move || flush_guard.run());
@@ -323,14 +327,14 @@ async fn yield_then_flush(flush_guard: RunOnDrop) {
 
 /// The commit hint's timer: tries to write the hint every `COMMIT_HINT_DELAY`, until that is done
 /// or no longer needed. The weak reference lets the log close meanwhile.
-async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
+async fn write_commit_index_after_delay(log: Weak<RaftLogInner>) {
     loop {
         tokio::time::sleep(COMMIT_HINT_DELAY).await;
         // The log was closed while the timer slept. Closing writes a pending hint itself.
         let Some(log) = log.upgrade() else {
             return;
         };
-        if log.try_write_commit_hint().is_break() {
+        if log.try_write_commit_index().is_break() {
             return;
         }
     }

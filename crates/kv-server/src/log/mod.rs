@@ -65,7 +65,7 @@ impl RaftLog {
         Ok(Self(Arc::new(inner)))
     }
 
-    /// Returns the member and cluster that own the log, or `None` until `persist_owner` has been
+    /// Returns the member and cluster that own the log, or `None` until `persist_owning_member_and_cluster` has been
     /// called.
     pub fn owner(&self) -> Option<RaftMemberIdentity> {
         self.0.lock_state().metadata.owner
@@ -73,16 +73,19 @@ impl RaftLog {
 
     /// Durably records the member and cluster that own the log. Does nothing if `owner` is already
     /// recorded, and fails if a different owner is.
-    pub async fn persist_owner(&self, owner: RaftMemberIdentity) -> netpipe_base::Result<()> {
+    pub async fn persist_owning_member_and_cluster(
+        &self,
+        owner: RaftMemberIdentity,
+    ) -> netpipe_base::Result<()> {
         match self.owner() {
             Some(recorded) if recorded == owner => return Ok(()),
             Some(recorded) => return Err(self.wrong_owner_error(recorded, owner)),
             None => {}
         }
 
-        let write_and_sync = self.update_and_sync(|state| {
+        let write_and_sync = self.change_state_and_wait_for_fsync(|state| {
             state.metadata.owner = Some(owner);
-            let metadata = state.metadata.with_new_salt();
+            let metadata = state.metadata.clone_with_new_checksum_salt();
             state.queue_record(LogRecordKind::Metadata, &metadata)
         });
         write_and_sync.await.or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
@@ -228,7 +231,7 @@ struct LogMetadata {
     /// depends on the previous record's, so records left over from a lost write cannot pass as
     /// successors of the new metadata record.
     salt: u64,
-    /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
+    /// The member and cluster that the log belongs to; `None` until `persist_owning_member_and_cluster` is called.
     owner: Option<RaftMemberIdentity>,
     /// This member's latest vote; `None` if it has not voted.
     vote: Option<Vote>,
@@ -240,7 +243,7 @@ struct LogMetadata {
 }
 
 impl LogMetadata {
-    fn with_new_salt(&self) -> Self {
+    fn clone_with_new_checksum_salt(&self) -> Self {
         Self { salt: segment::random_salt(), ..self.clone() }
     }
 }

@@ -59,7 +59,7 @@ impl RaftLogInner {
 
     /// Allocates a spare file of `size` bytes. A failure is also remembered for the log's status.
     fn preallocate_segment(&self, size: u64) -> io::Result<()> {
-        let name = self.lock_state().next_spare_name();
+        let name = self.lock_state().allocate_spare_file_name();
         let result = PreallocatedSegment::create(&*self.files, name, size);
 
         let mut state = self.lock_state();
@@ -90,7 +90,8 @@ impl RaftLogInner {
             state.maintenance_running = true;
         }
 
-        let maintenance = RunOnDrop { log: self.clone(), action: Self::maintain_segments };
+        let maintenance =
+            RunOnDrop { log: self.clone(), action: Self::remove_old_segments_and_preallocate };
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
                 handle.spawn_blocking(move || maintenance.run());
@@ -99,14 +100,14 @@ impl RaftLogInner {
         }
     }
 
-    fn maintain_segments(self: &Arc<Self>) {
+    fn remove_old_segments_and_preallocate(self: &Arc<Self>) {
         self.remove_retired_segments();
         self.preallocate_spare_if_needed();
         self.lock_state().maintenance_running = false;
     }
 
     fn remove_retired_segments(&self) {
-        while let Some(segment) = self.pop_retired_segment() {
+        while let Some(segment) = self.pop_oldest_purged_segment() {
             let number = segment.number;
             if let Err(error) = self.recycle_or_delete_segment(segment) {
                 let name = self.files.path(&LogSegment::file_name(number));
@@ -136,7 +137,7 @@ impl RaftLogInner {
 
     /// Removes and returns the oldest segment that has only purged entries, if the record of that
     /// purge is durable.
-    fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
+    fn pop_oldest_purged_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
         if !state.has_removable_segment() {
             return None;
@@ -150,7 +151,7 @@ impl RaftLogInner {
     /// synced each time, so that a crash cannot leave a gap between the remaining segments.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
-        let Some(spare_name) = self.reserve_spare_name(segment.size) else {
+        let Some(spare_name) = self.allocate_spare_name_if_recyclable(segment.size) else {
             drop(segment);
             return self.delete_file(&name);
         };
@@ -178,15 +179,15 @@ impl RaftLogInner {
 
     /// Reserves a file name under which to keep a retired segment as a spare for reuse. Returns
     /// `None` if a spare already exists, or `size` is not the standard segment size.
-    fn reserve_spare_name(&self, size: u64) -> Option<String> {
+    fn allocate_spare_name_if_recyclable(&self, size: u64) -> Option<String> {
         let mut state = self.lock_state();
         let is_reusable = state.appender.spares.is_empty() && size == state.appender.segment_size();
-        is_reusable.then(|| state.next_spare_name())
+        is_reusable.then(|| state.allocate_spare_file_name())
     }
 }
 
 impl RaftLogState {
-    pub(super) fn next_spare_name(&mut self) -> String {
+    pub(super) fn allocate_spare_file_name(&mut self) -> String {
         self.last_spare_number += 1;
         preallocated_file_name(self.last_spare_number)
     }

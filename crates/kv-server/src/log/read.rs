@@ -28,18 +28,19 @@ impl RaftLogInner {
     /// Returns the existing entries in `range`, cut to `limit` bytes but at least one entry.
     pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let state = self.lock_state();
-        let (locations, mut cached) = state.entries.lookup_range(range, limit);
+        let (locations, mut cached) = state.entries.find_cached_and_on_disk_entries(range, limit);
         if locations.is_empty() {
             return Ok(cached);
         }
         let first_index = range.start.max(state.entries.first_index().unwrap_or_default());
-        let spans =
-            group_into_read_spans(&locations, |number| state.appender.find_segment(number))?;
+        let spans = group_records_into_disk_reads(&locations, |number| {
+            state.appender.find_segment(number)
+        })?;
         drop(state);
 
         let mut entries = Vec::with_capacity(spans.iter().map(|span| span.locations.len()).sum());
         for span in &spans {
-            span.load_into(&*self.files, &mut entries)?;
+            span.read_span_entries_from_disk(&*self.files, &mut entries)?;
         }
 
         // A valid checksum does not show that a record is the entry that was asked for, so check
@@ -55,14 +56,14 @@ impl RaftLogInner {
     }
 }
 
-fn group_into_read_spans(
+fn group_records_into_disk_reads(
     locations: &[RecordLocation],
     find_segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
 ) -> io::Result<Vec<SegmentReadSpan>> {
     let mut spans: Vec<SegmentReadSpan> = Vec::new();
     for location in locations {
         if let Some(span) = spans.last_mut()
-            && span.can_include(*location)
+            && span.can_read_span_include_record(*location)
         {
             span.locations.push(*location);
             continue;
@@ -75,23 +76,28 @@ fn group_into_read_spans(
     Ok(spans)
 }
 
-fn span_len(first: RecordLocation, last: RecordLocation) -> u32 {
+fn byte_len_from_first_to_last_record(first: RecordLocation, last: RecordLocation) -> u32 {
     last.offset - first.offset + last.len
 }
 
 impl SegmentReadSpan {
-    fn can_include(&self, location: RecordLocation) -> bool {
+    fn can_read_span_include_record(&self, location: RecordLocation) -> bool {
         self.locations.first().is_some_and(|first| {
-            location.segment == first.segment && span_len(*first, location) <= MAX_READ_BYTES
+            location.segment == first.segment
+                && byte_len_from_first_to_last_record(*first, location) <= MAX_READ_BYTES
         })
     }
 
-    fn load_into(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
+    fn read_span_entries_from_disk(
+        &self,
+        files: &dyn LogFileSystem,
+        entries: &mut Vec<Entry>,
+    ) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());
         };
 
-        let len = span_len(*first, *last);
+        let len = byte_len_from_first_to_last_record(*first, *last);
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         self.segment.disk.read(first.offset.into(), &mut bytes)?;
 

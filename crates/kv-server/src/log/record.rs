@@ -124,12 +124,12 @@ pub(super) fn fill_header_and_checksum(
     let (_, len) = parse_kind_and_total_len(bytes)?;
     let record = bytes.get_mut(..len)?;
 
-    write_field(record, PREVIOUS_CHECKSUM_OFFSET, previous_checksum.to_be_bytes())?;
-    write_field(record, DURABLE_POSITION_OFFSET, durable.to_be_bytes())?;
-    write_field(record, SEGMENT_NUMBER_OFFSET, segment.to_be_bytes())?;
+    write_fixed_bytes_at_offset(record, PREVIOUS_CHECKSUM_OFFSET, previous_checksum.to_be_bytes())?;
+    write_fixed_bytes_at_offset(record, DURABLE_POSITION_OFFSET, durable.to_be_bytes())?;
+    write_fixed_bytes_at_offset(record, SEGMENT_NUMBER_OFFSET, segment.to_be_bytes())?;
 
     let checksum = xxh3_64_with_seed(record.get(CHECKSUMMED_OFFSET..)?, seed);
-    write_field(record, CHECKSUM_OFFSET, checksum.to_be_bytes())?;
+    write_fixed_bytes_at_offset(record, CHECKSUM_OFFSET, checksum.to_be_bytes())?;
     Some((checksum, len))
 }
 
@@ -140,21 +140,27 @@ pub(super) fn parse_and_verify_checksum(
     segment: u32,
     seed: u64,
 ) -> Option<LogRecord<'_>> {
-    if u32::from_be_bytes(read_field(bytes, SEGMENT_NUMBER_OFFSET)?) != segment {
+    if u32::from_be_bytes(read_fixed_bytes_at_offset(bytes, SEGMENT_NUMBER_OFFSET)?) != segment {
         return None;
     }
 
     let (kind, len) = parse_kind_and_total_len(bytes)?;
     let record = bytes.get(..len)?;
-    let checksum = u64::from_be_bytes(read_field(record, CHECKSUM_OFFSET)?);
+    let checksum = u64::from_be_bytes(read_fixed_bytes_at_offset(record, CHECKSUM_OFFSET)?);
     if xxh3_64_with_seed(record.get(CHECKSUMMED_OFFSET..)?, seed) != checksum {
         return None;
     }
 
     Some(LogRecord {
         checksum,
-        previous_checksum: u64::from_be_bytes(read_field(record, PREVIOUS_CHECKSUM_OFFSET)?),
-        durable_position: u64::from_be_bytes(read_field(record, DURABLE_POSITION_OFFSET)?),
+        previous_checksum: u64::from_be_bytes(read_fixed_bytes_at_offset(
+            record,
+            PREVIOUS_CHECKSUM_OFFSET,
+        )?),
+        durable_position: u64::from_be_bytes(read_fixed_bytes_at_offset(
+            record,
+            DURABLE_POSITION_OFFSET,
+        )?),
         kind,
         body: record.get(HEADER_BYTES..)?,
         len,
@@ -166,17 +172,21 @@ pub(super) fn parse_and_verify_checksum(
 ///
 /// Returns `None` if the header is cut short, or the space has not been written.
 fn parse_kind_and_total_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
-    let kind_and_len = u32::from_be_bytes(read_field(bytes, KIND_AND_LEN_OFFSET)?);
+    let kind_and_len = u32::from_be_bytes(read_fixed_bytes_at_offset(bytes, KIND_AND_LEN_OFFSET)?);
     let kind = LogRecordKind::from_number(kind_and_len >> BODY_LEN_BITS)?;
     let body_len = usize::try_from(kind_and_len & BODY_LEN_MASK).ok()?;
     Some((kind, (HEADER_BYTES + body_len).next_multiple_of(RECORD_ALIGNMENT)))
 }
 
-fn read_field<const N: usize>(record: &[u8], offset: usize) -> Option<[u8; N]> {
+fn read_fixed_bytes_at_offset<const N: usize>(record: &[u8], offset: usize) -> Option<[u8; N]> {
     record.get(offset..)?.first_chunk().copied()
 }
 
-fn write_field<const N: usize>(record: &mut [u8], offset: usize, value: [u8; N]) -> Option<()> {
+fn write_fixed_bytes_at_offset<const N: usize>(
+    record: &mut [u8],
+    offset: usize,
+    value: [u8; N],
+) -> Option<()> {
     *record.get_mut(offset..)?.first_chunk_mut()? = value;
     Some(())
 }

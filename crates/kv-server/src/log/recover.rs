@@ -51,16 +51,16 @@ pub(super) fn replay_or_create_log(
     for number in segment_numbers {
         replay.replay_segment(number)?;
     }
-    replay.finish_replay()?;
+    replay.verify_and_sync_replayed_log()?;
     let mut state = replay.into_log_state(settings.segment_bytes, last_spare_number)?;
 
     // A spare left by the previous run saves allocating a new one.
-    let kept_spare = keep_one_spare(files, &file_names, settings.segment_bytes);
+    let kept_spare = delete_all_but_one_spare_file(files, &file_names, settings.segment_bytes);
     state.appender.spares = kept_spare.into_iter().collect();
 
     queue_newly_salted_metadata(files, &mut state)
         .map_err(|error| cannot_write_error(files, error))?;
-    state.retire_unused_segments();
+    state.mark_purged_segments_for_deletion();
     Ok(state)
 }
 
@@ -84,11 +84,12 @@ fn queue_newly_salted_metadata(
     state: &mut RaftLogState,
 ) -> io::Result<()> {
     let kind = LogRecordKind::Metadata;
-    let bytes = record::encode_without_checksum(kind, &state.metadata.with_new_salt())?;
+    let bytes =
+        record::encode_without_checksum(kind, &state.metadata.clone_with_new_checksum_salt())?;
 
     // The last segment may be full. If no spare has room for the record either, allocate one now.
     if let Some(size) = state.appender.needed_preallocation_size(kind, [bytes.len()]) {
-        let spare = PreallocatedSegment::create(files, state.next_spare_name(), size)?;
+        let spare = PreallocatedSegment::create(files, state.allocate_spare_file_name(), size)?;
         state.appender.spares.push(spare);
     }
 
@@ -101,7 +102,7 @@ fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) 
     let spare = PreallocatedSegment::create(files, spare_name.to_owned(), size)?;
     let segment = LogSegment::from_preallocated(spare, FIRST_SEGMENT_NUMBER);
 
-    let metadata = LogMetadata::default().with_new_salt();
+    let metadata = LogMetadata::default().clone_with_new_checksum_salt();
     let mut metadata_record = record::encode_without_checksum(LogRecordKind::Metadata, &metadata)?;
     // The log's very first record has no predecessor, and nothing was synced before it.
     let previous_checksum = 0;
@@ -137,7 +138,7 @@ fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
 
 /// Keeps at most one existing spare file of `size` bytes and returns it. Deletes all other spare
 /// files.
-fn keep_one_spare(
+fn delete_all_but_one_spare_file(
     files: &dyn LogFileSystem,
     file_names: &[String],
     size: u64,
@@ -202,7 +203,7 @@ impl<'f> ReplayState<'f> {
 
         let segment = Arc::new(LogSegment::open(self.files, number)?);
         let bytes = self.read_segment(&segment)?;
-        self.link_to_chain(&segment, &bytes)?;
+        self.verify_segment_continues_checksums(&segment, &bytes)?;
         self.replay_records(&segment, &bytes)?;
 
         self.bytes = bytes;
@@ -228,7 +229,11 @@ impl<'f> ReplayState<'f> {
     }
 
     /// Checks that `segment` starts with a metadata record that continues the checksum chain.
-    fn link_to_chain(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
+    fn verify_segment_continues_checksums(
+        &mut self,
+        segment: &LogSegment,
+        bytes: &[u8],
+    ) -> netpipe_base::Result<()> {
         let offset = FIRST_RECORD_OFFSET as usize;
         let first_record = parse_record_at(bytes, segment, offset)
             .filter(|record| record.kind == LogRecordKind::Metadata);
@@ -306,7 +311,7 @@ impl<'f> ReplayState<'f> {
                 // An empty index accepts any first entry here, because older segments may have been
                 // deleted. `check_first_segment_present` looks for missing entries afterwards.
                 let purged = None;
-                if !self.entries.is_next_index(id.index, purged) {
+                if !self.entries.can_append_at_index(id.index, purged) {
                     return None;
                 }
                 let cached_entry = None;
@@ -333,10 +338,10 @@ impl<'f> ReplayState<'f> {
     }
 
     /// Checks that the replayed log is complete, and makes it durable.
-    fn finish_replay(&self) -> netpipe_base::Result<()> {
+    fn verify_and_sync_replayed_log(&self) -> netpipe_base::Result<()> {
         let last_segment = self.last_segment()?;
         // Invalid data after the last record must be a torn write, and not corruption.
-        if was_synced_beyond_offset(&self.bytes, last_segment, self.tail) {
+        if has_record_proving_sync_past_offset(&self.bytes, last_segment, self.tail) {
             return Err(self.corrupt_log_error(
                 last_segment.number,
                 self.tail,
@@ -416,7 +421,7 @@ fn parse_record_at<'b>(
 /// `offset`.
 ///
 /// The lengths of damaged records cannot be trusted, so every aligned offset is tried.
-fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
+fn has_record_proving_sync_past_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
     let position = pack_segment_and_offset(segment.number, offset as u64);
     possible_record_offsets(bytes, offset)
         .filter_map(|start| parse_record_at(bytes, segment, start))

@@ -180,7 +180,7 @@ impl RaftLogState {
             let id = entry.log_id();
             // The log has no gaps: an entry follows the last one or, in an empty log, the last
             // purged one.
-            if !self.entries.is_next_index(id.index, self.metadata.purged) {
+            if !self.entries.can_append_at_index(id.index, self.metadata.purged) {
                 let text = format!(
                     "entry {} does not follow the last one of the Raft log, {}",
                     id.index,
@@ -220,18 +220,19 @@ impl RaftLogState {
         self.queue_record(LogRecordKind::Purged, &until)?;
         self.metadata.purged = Some(until);
         self.entries.purge(until);
-        self.retire_unused_segments();
+        self.mark_purged_segments_for_deletion();
         Ok(true)
     }
 
     /// Marks the segments before the oldest remaining entry, except the current segment, for
     /// deletion. They are deleted once the records queued so far are durable.
-    pub(super) fn retire_unused_segments(&mut self) {
+    pub(super) fn mark_purged_segments_for_deletion(&mut self) {
         if self.deletion_failed {
             return;
         }
 
-        let oldest_needed_segment = self.entries.oldest_location().map(|location| location.segment);
+        let oldest_needed_segment =
+            self.entries.oldest_entry_disk_location().map(|location| location.segment);
         // The segments are kept until the log is durable up to this position, which includes the
         // purge record. If their files were deleted earlier, recovery after a power cut would find
         // entries missing.
@@ -242,7 +243,7 @@ impl RaftLogState {
 
     /// Queues a record with the committed index, if it fits without allocating a segment. Skipping
     /// it is harmless, because the next segment's metadata record includes the committed index.
-    fn queue_commit_hint(&mut self) {
+    fn queue_commit_index_record(&mut self) {
         let kind = LogRecordKind::Committed;
         let Ok(bytes) = record::encode_without_checksum(kind, &self.metadata.committed) else {
             return;
@@ -258,12 +259,12 @@ impl RaftLogState {
     pub(super) fn take_pending_flush(&mut self) -> PendingLogFlush {
         if self.commit_hint_pending {
             self.commit_hint_pending = false;
-            self.queue_commit_hint();
+            self.queue_commit_index_record();
         }
 
         self.dirty = false;
         PendingLogFlush {
-            batch: self.appender.take_batch(),
+            batch: self.appender.take_queued_writes_as_batch(),
             waiters: std::mem::take(&mut self.waiters),
             metadata: self.metadata.clone(),
             entry_count: std::mem::take(&mut self.queued_entries),
@@ -308,7 +309,7 @@ impl RaftLogState {
         let durable = self.appender.durable_position;
         // The entries that were not synced are dropped. If the new last entry is not cached, the
         // caller rereads its id from disk.
-        if self.entries.truncate_from_position(durable) {
+        if self.entries.drop_entries_from_disk_position(durable) {
             self.entries.set_last_log_id(self.entries.last_cached_log_id());
         }
         // Do not delete the files of purged segments, because the record of the purge may not be on

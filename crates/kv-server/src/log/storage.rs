@@ -69,7 +69,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.update_and_sync(|state| {
+        self.change_state_and_wait_for_fsync(|state| {
             state.queue_record(LogRecordKind::Vote, vote)?;
             state.metadata.vote = Some(*vote);
             Ok(())
@@ -82,7 +82,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         state.metadata.committed = committed;
         state.commit_hint_pending = true;
         drop(state);
-        self.0.schedule_commit_hint();
+        self.0.schedule_commit_index_write();
         Ok(())
     }
 
@@ -104,7 +104,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             .collect::<io::Result<Vec<_>>>()?;
 
         let record_lens: Vec<usize> = entries.iter().map(|(_, bytes)| bytes.len()).collect();
-        let mut state = self.0.lock_state_with_room_for(LogRecordKind::Entry, &record_lens).await?;
+        let mut state =
+            self.0.preallocate_room_and_lock_state(LogRecordKind::Entry, &record_lens).await?;
         state.queue_entries(entries)?;
         state.waiters.push(callback);
         drop(state);

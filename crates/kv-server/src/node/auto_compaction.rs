@@ -43,7 +43,8 @@ impl RaftNode {
                 continue;
             };
 
-            let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
+            let due_revision =
+                history.sample_and_pick_revision_to_compact(Instant::now(), revision);
             // A client may already have compacted that far. After a failure, the compaction is due
             // again at the next sample.
             if let Some(due_revision) = due_revision
@@ -107,7 +108,7 @@ impl RevisionHistory {
 
     /// Records a sample of the current revision. Returns the revision to compact to, if a
     /// compaction is due.
-    fn record_and_get_due_revision(
+    fn sample_and_pick_revision_to_compact(
         &mut self,
         now: Instant,
         revision: Revision,
@@ -120,14 +121,18 @@ impl RevisionHistory {
             }
             AutoCompactionPolicy::Periodic(retention) => {
                 self.samples.push_back(Sample { time: now, revision });
-                self.periodic_due_revision(now, retention)
+                self.prune_samples_and_get_expired_revision(now, retention)
             }
         }
     }
 
     /// Returns the newest sampled revision that is older than `retention`, if a compaction is due.
     /// Forgets the samples before it.
-    fn periodic_due_revision(&mut self, now: Instant, retention: Duration) -> Option<Revision> {
+    fn prune_samples_and_get_expired_revision(
+        &mut self,
+        now: Instant,
+        retention: Duration,
+    ) -> Option<Revision> {
         let is_old = |sample: &Sample| now.duration_since(sample.time) >= retention;
         while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();
@@ -162,7 +167,9 @@ mod tests {
                 break;
             }
             let now = start + elapsed;
-            if let Some(due_revision) = history.record_and_get_due_revision(now, minute.into()) {
+            if let Some(due_revision) =
+                history.sample_and_pick_revision_to_compact(now, minute.into())
+            {
                 history.last_compaction = Some(now);
                 compactions.push((minute, due_revision));
             }
@@ -192,7 +199,7 @@ mod tests {
         let start = Instant::now();
         let mut history = RevisionHistory::new(AutoCompactionPolicy::Periodic(10 * MINUTE));
         let mut sample_at = |minute: u32| {
-            history.record_and_get_due_revision(start + MINUTE * minute, minute.into())
+            history.sample_and_pick_revision_to_compact(start + MINUTE * minute, minute.into())
         };
         assert_eq!(
             [sample_at(0), sample_at(9), sample_at(10), sample_at(11)],

@@ -44,7 +44,7 @@ struct Leadership {
 impl RaftNode {
     pub(super) fn spawn_background_tasks(&self) {
         tokio::spawn(self.clone().track_leader_changes());
-        tokio::spawn(self.clone().run_membership_loop());
+        tokio::spawn(self.clone().run_publish_promote_removal_loop());
         tokio::spawn(self.clone().run_log_compaction());
         tokio::spawn(self.clone().run_auto_compaction());
         tokio::spawn(self.clone().run_corruption_checks());
@@ -87,10 +87,10 @@ impl RaftNode {
                 }
             };
 
-            self.sync_pool_peer_urls();
-            let live_leader = self.live_leader(&leadership);
-            lease_timer_term = self.update_lease_timers(&leadership, lease_timer_term);
-            self.publish_leader(live_leader);
+            self.copy_member_urls_to_peer_pool();
+            let live_leader = self.leader_if_in_contact(&leadership);
+            lease_timer_term = self.start_or_stop_lease_timers(&leadership, lease_timer_term);
+            self.notify_local_watchers_of_leader(live_leader);
 
             // Wake up when Raft's state changes, but also periodically, because a leader that falls
             // silent changes nothing in that state.
@@ -102,14 +102,14 @@ impl RaftNode {
         }
     }
 
-    fn sync_pool_peer_urls(&self) {
+    fn copy_member_urls_to_peer_pool(&self) {
         for (id, member) in self.members() {
             self.inner.peers.set_peer_urls(id, &member.peer_urls);
         }
     }
 
     /// Returns the leader, unless it is silent, or is this member and has lost its quorum.
-    fn live_leader(&self, leadership: &Leadership) -> Option<MemberId> {
+    fn leader_if_in_contact(&self, leadership: &Leadership) -> Option<MemberId> {
         if leadership.is_this_member && self.has_lost_quorum() {
             return None;
         }
@@ -118,7 +118,7 @@ impl RaftNode {
 
     /// Starts the lease timers when this member leads a new term, and stops them when it no longer
     /// leads. Takes and returns the term for which they were started, or `NO_TERM`.
-    fn update_lease_timers(&self, leadership: &Leadership, started_term: u64) -> u64 {
+    fn start_or_stop_lease_timers(&self, leadership: &Leadership, started_term: u64) -> u64 {
         if !leadership.is_this_member {
             if started_term != NO_TERM {
                 self.inner.state_machine.stop_lease_timers();
@@ -131,7 +131,7 @@ impl RaftNode {
             // Start the timers in a separate task, because they must wait until all entries of
             // earlier terms are applied.
             let node = self.clone();
-            tokio::spawn(async move { node.start_leases_once_confirmed(term).await });
+            tokio::spawn(async move { node.start_lease_timers_if_leader_confirmed(term).await });
         }
         term
     }
@@ -146,7 +146,7 @@ impl RaftNode {
         id == self.inner.id || self.has_heard_leader_within(self.max_leader_silence())
     }
 
-    fn publish_leader(&self, leader: Option<MemberId>) {
+    fn notify_local_watchers_of_leader(&self, leader: Option<MemberId>) {
         self.inner.leader.send_if_modified(|published| {
             if *published == leader {
                 return false;
@@ -170,7 +170,7 @@ impl RaftNode {
     }
 
     /// Starts the lease timers once a majority has confirmed this member as the leader of `term`.
-    async fn start_leases_once_confirmed(&self, term: u64) {
+    async fn start_lease_timers_if_leader_confirmed(&self, term: u64) {
         let raft = &self.inner.raft;
         while self.is_leader() && self.term() == term {
             // A linearizable read succeeds once a majority has confirmed this leader and the
@@ -213,7 +213,7 @@ impl RaftNode {
         false
     }
 
-    async fn run_membership_loop(self) {
+    async fn run_publish_promote_removal_loop(self) {
         let mut last_seen_leader = tokio::time::Instant::now();
         loop {
             self.publish_name_and_urls().await;
@@ -236,7 +236,7 @@ impl RaftNode {
         }
     }
 
-    pub(super) fn spawn_removal_check(&self) {
+    pub(super) fn spawn_stop_if_removed_from_cluster(&self) {
         let node = self.clone();
         tokio::spawn(async move {
             for _ in 0..REMOVAL_CHECK_ATTEMPTS {

@@ -95,7 +95,7 @@ async fn find_hash_mismatches(
     let local_hash = machine.hash_kv(revision).await?;
 
     let mut mismatches = Vec::new();
-    for (&id, member) in machine.applied_position().membership.nodes() {
+    for (&id, member) in machine.applied_log_id_and_membership().membership.nodes() {
         // At startup, Raft is not running yet, so nothing else has told the pool these URLs.
         peers.set_peer_urls(id, &member.peer_urls);
         if id == own_id {

@@ -16,7 +16,9 @@ use crate::state_machine::{self, StateMachine, StateMachineConfig};
 use netpipe_base::file::{self, sync_dir};
 use netpipe_base::{Error, Result, ResultExt as _, command, path_word};
 use netpipe_store::local::STORE_FILE_NAME;
-use netpipe_store::local::takeover::{PLACEHOLDER_FILE_TEXT, is_taken_over_by_member};
+use netpipe_store::local::takeover::{
+    PLACEHOLDER_FILE_TEXT, is_embedded_store_taken_over_by_server,
+};
 use netpipe_store::{Kv as _, LocalKv};
 
 /// The subdirectory that keeps the embedded store's file after a member has imported it.
@@ -46,13 +48,13 @@ pub(super) fn migrate_store_to_first_member(
     };
 
     // If the placeholder is there already, an earlier start has got past the exchange.
-    if !is_taken_over_by_member(state_dir) {
+    if !is_embedded_store_taken_over_by_server(state_dir) {
         // A member that joins a cluster, or founds one together with others, must start with the
         // same data as they do, so it cannot bring records of its own.
         let is_sole_founder = config.bootstrap == InitialClusterState::New
             && bootstrap_record.initial_members.len() == 1;
         if !is_sole_founder {
-            discard_store_or_refuse(state_dir)?;
+            delete_store_if_only_leased_keys(state_dir)?;
         }
 
         // Swap an existing store out. Otherwise refuse to replace anything, in case another process
@@ -62,7 +64,7 @@ pub(super) fn migrate_store_to_first_member(
         } else {
             RenameFlags::RENAME_NOREPLACE
         };
-        install_placeholder(state_dir, rename_flags)?;
+        replace_store_file_with_placeholder(state_dir, rename_flags)?;
     }
 
     // The remaining steps go by the files that exist, so they also finish a migration that a crash
@@ -70,14 +72,14 @@ pub(super) fn migrate_store_to_first_member(
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
     rename_swapped_store(&migrated_dir).or_fail_with(|| cannot_take_over_message(state_dir))?;
     if migrated_dir.join(STORE_FILE_NAME).exists() {
-        import_store(&migrated_dir, &config.data_dir, bootstrap_record)?;
+        import_old_store_into_state_file(&migrated_dir, &config.data_dir, bootstrap_record)?;
     }
     Ok(())
 }
 
 /// Ensures that a member whose cluster starts with other data has no embedded store. Deletes a
 /// store in which all keys have leases, and fails for any other.
-fn discard_store_or_refuse(state_dir: &Path) -> Result<()> {
+fn delete_store_if_only_leased_keys(state_dir: &Path) -> Result<()> {
     // The netpipe agent creates a store as soon as it runs. A store that has only leased keys holds
     // no lasting records, so it can be deleted.
     let store_path = state_dir.join(STORE_FILE_NAME);
@@ -86,7 +88,7 @@ fn discard_store_or_refuse(state_dir: &Path) -> Result<()> {
     }
 
     if store_path.exists() {
-        return Err(second_store_error(state_dir, &store_path));
+        return Err(host_already_has_store_error(state_dir, &store_path));
     }
     Ok(())
 }
@@ -101,7 +103,7 @@ fn has_only_leased_keys(state_dir: &Path) -> Result<bool> {
 
 /// Writes the placeholder as `SWAP_FILE_NAME`, and atomically puts it in the store's place.
 /// `rename_flags` says what happens to an existing store.
-fn install_placeholder(state_dir: &Path, rename_flags: RenameFlags) -> Result<()> {
+fn replace_store_file_with_placeholder(state_dir: &Path, rename_flags: RenameFlags) -> Result<()> {
     let error_message = || cannot_take_over_message(state_dir);
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
     let swap_path = migrated_dir.join(SWAP_FILE_NAME);
@@ -124,7 +126,7 @@ fn rename_swapped_store(migrated_dir: &Path) -> std::io::Result<()> {
     sync_dir(migrated_dir)
 }
 
-fn import_store(
+fn import_old_store_into_state_file(
     migrated_dir: &Path,
     data_dir: &Path,
     bootstrap_record: &MemberBootstrapRecord,
@@ -134,7 +136,8 @@ fn import_store(
 
     let store = LocalKv::open(migrated_dir)?;
     // The imported state starts at the same place in the Raft log as that of any new cluster.
-    let applied_position = recover::initial_applied_position(&bootstrap_record.initial_members);
+    let applied_position =
+        recover::build_initial_log_id_and_membership(&bootstrap_record.initial_members);
     state_machine::import_embedded_store(&store, data_dir, &applied_position)
 }
 
@@ -142,7 +145,7 @@ fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
-fn second_store_error(state_dir: &Path, store_path: &Path) -> Error {
+fn host_already_has_store_error(state_dir: &Path, store_path: &Path) -> Error {
     Error::conflict(format!(
         "this host has a store of its own in {}, and a cluster can start with the store of \
              only one host",
@@ -171,7 +174,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
 
     // Do not overwrite a real store; only the placeholder may be replaced.
     let store_path = state_dir.join(STORE_FILE_NAME);
-    let has_placeholder = is_taken_over_by_member(state_dir);
+    let has_placeholder = is_embedded_store_taken_over_by_server(state_dir);
     if store_path.exists() && !has_placeholder {
         return Err(Error::conflict(format!("there is a store at {}", store_path.display()))
             .with_hint(format!(
@@ -179,7 +182,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
                 command!("mv", path_word(&store_path), format!("{}.old", path_word(&store_path)))
             )));
     }
-    export_store(state_dir, data_dir)?;
+    create_embedded_store_from_state_file(state_dir, data_dir)?;
 
     rename_member_data_dir_to_old(data_dir)
         .and_then(|()| fs::remove_dir_all(state_dir.join(EXPORT_DIR)))
@@ -203,7 +206,7 @@ async fn update_state_file_from_log(state_dir: &Path, data_dir: &Path) -> Result
 }
 
 /// Builds the embedded store in `EXPORT_DIR` and moves it into place, so that it appears atomically.
-fn export_store(state_dir: &Path, data_dir: &Path) -> Result<()> {
+fn create_embedded_store_from_state_file(state_dir: &Path, data_dir: &Path) -> Result<()> {
     let error_message = || cannot_create_message(state_dir);
     let export_dir = state_dir.join(EXPORT_DIR);
     // An interrupted attempt may have left a partial export behind.

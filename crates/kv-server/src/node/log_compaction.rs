@@ -77,28 +77,28 @@ impl RaftNode {
 
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            compactor.enforce_quota().await;
-            compactor.retry_full_disk();
-            compactor.shrink_log().await;
+            compactor.compact_or_raise_alarm_over_quota().await;
+            compactor.retry_preallocation_if_disk_full();
+            compactor.snapshot_and_purge_log_if_due().await;
         }
     }
 
     /// Rejects a change that a full disk has no space for (etcd: `quotaAlarmer`). Requests that
     /// free space are accepted while the preallocated log still has room.
-    pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
+    pub(super) fn reject_write_if_disk_full(&self, change: &StateMachineOperation) -> EtcdResult {
         // The log and the state machine write separate files, and either may have run out of space.
         let disk_full = self.inner.log.bytes_left_if_disk_full().is_some()
             || self.inner.state_machine.is_disk_full();
         // On a full disk, a put is rejected, while a delete passes until the log is down to its
         // reserve.
         let lacks_space = disk_full && needs_storage_space(change);
-        if lacks_space || self.is_log_full() {
+        if lacks_space || self.is_log_out_of_disk_space() {
             return Err(EtcdError::NoSpace);
         }
         Ok(())
     }
 
-    pub(super) fn is_log_full(&self) -> bool {
+    pub(super) fn is_log_out_of_disk_space(&self) -> bool {
         self.inner
             .log
             .bytes_left_if_disk_full()
@@ -124,7 +124,7 @@ impl LogCompactor {
     ///
     /// Does nothing unless the data has grown since `checked_revision`. A disarmed alarm therefore
     /// stays off until the data grows again.
-    async fn enforce_quota(&mut self) {
+    async fn compact_or_raise_alarm_over_quota(&mut self) {
         let state_machine = &self.node.inner.state_machine;
         // `growth_revision` is the store's change counter as of the last put or lease grant.
         let growth_revision = state_machine.last_growth_revision();
@@ -148,7 +148,7 @@ impl LogCompactor {
         }
     }
 
-    fn retry_full_disk(&mut self) {
+    fn retry_preallocation_if_disk_full(&mut self) {
         let log = &self.node.inner.log;
         let is_disk_full = log.bytes_left_if_disk_full().is_some();
         if is_disk_full && self.last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL {
@@ -157,9 +157,9 @@ impl LogCompactor {
         }
     }
 
-    async fn shrink_log(&mut self) {
-        let progress = self.read_progress();
-        let pressure = self.read_pressure();
+    async fn snapshot_and_purge_log_if_due(&mut self) {
+        let progress = self.read_applied_and_snapshot_indexes();
+        let pressure = self.classify_log_size_pressure();
 
         let catch_up = &self.node.inner.peers.catch_up;
 
@@ -201,7 +201,7 @@ impl LogCompactor {
         new_entries > 0 && (pressure != LogPressure::Normal || is_due_by_count)
     }
 
-    fn read_pressure(&self) -> LogPressure {
+    fn classify_log_size_pressure(&self) -> LogPressure {
         let status = self.node.inner.log.status();
         if status.bytes > LOG_HARD_LIMIT_BYTES || status.full.is_some() {
             LogPressure::Urgent
@@ -212,7 +212,7 @@ impl LogCompactor {
         }
     }
 
-    fn read_progress(&self) -> LogProgress {
+    fn read_applied_and_snapshot_indexes(&self) -> LogProgress {
         let metrics = self.node.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         LogProgress {

@@ -29,12 +29,16 @@ const LOG_OWNER_FILE: &str = "log.of";
 pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     let log = data_dir.join(LOG_DIR_NAME);
     if let Ok(external_log) = fs::read_link(&log) {
-        check_external_log(data_dir, &log, &external_log)?;
+        require_wal_dir_present_and_owned(data_dir, &log, &external_log)?;
     }
     Ok(log)
 }
 
-fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path) -> Result<()> {
+fn require_wal_dir_present_and_owned(
+    data_dir: &Path,
+    symlink_path: &Path,
+    external_log: &Path,
+) -> Result<()> {
     let external_path = path_word(external_log);
     let link = path_word(symlink_path);
     if !external_log.is_dir() {

@@ -112,7 +112,7 @@ impl RaftNode {
     /// Enough voters must also have started to form a quorum of the enlarged cluster, unless the
     /// new member is a learner or only the second voter.
     fn check_addition_keeps_quorum(&self, members: &MemberList, as_learner: bool) -> EtcdResult {
-        let voters = intended_voters(members);
+        let voters = members_meant_to_be_voters(members);
         let started_count = count_started_members(&voters);
         let voters_after = voters.len() + 1;
         // A cluster of one has to be able to grow, although one started member is no majority of
@@ -123,7 +123,7 @@ impl RaftNode {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
 
-        if self.count_connected(&voters) < voters.len() {
+        if self.count_connected_members(&voters) < voters.len() {
             return Err(EtcdError::Unhealthy);
         }
         Ok(())
@@ -147,7 +147,7 @@ impl RaftNode {
         // The promoted member counts as a started voter. With it, the started voters have to be a
         // majority.
         if self.inner.config.strict_reconfig {
-            let voters = intended_voters(&members);
+            let voters = members_meant_to_be_voters(&members);
             let started_after = count_started_members(&voters) + 1;
             let voters_after = voters.len() + 1;
             if started_after < quorum_size(voters_after) {
@@ -203,7 +203,7 @@ impl RaftNode {
         // A leader that has removed itself checks with its peers, and then stops. Any other removed
         // member has to be told, because it gets no more log entries.
         if id == self.inner.id {
-            self.spawn_removal_check();
+            self.spawn_stop_if_removed_from_cluster();
         } else {
             self.notify_removed_member(id);
         }
@@ -213,7 +213,7 @@ impl RaftNode {
     /// Fails if removing the voter `id` would leave too few members for a quorum (etcd:
     /// `mayRemoveMember`).
     fn check_removal_keeps_quorum(&self, id: MemberId, members: &MemberList) -> EtcdResult {
-        let voters = intended_voters(members);
+        let voters = members_meant_to_be_voters(members);
         let remaining_voters: MemberList =
             voters.iter().filter(|(voter, _)| *voter != id).cloned().collect();
         if count_started_members(&remaining_voters) < quorum_size(remaining_voters.len()) {
@@ -226,7 +226,7 @@ impl RaftNode {
         }
 
         // The member `id` is among the connected ones, hence the subtraction.
-        let connected_after = self.count_connected(&voters).saturating_sub(1);
+        let connected_after = self.count_connected_members(&voters).saturating_sub(1);
         let voters_after = voters.len() - 1;
         if connected_after < quorum_size(voters_after) {
             return Err(EtcdError::Unhealthy);
@@ -289,7 +289,7 @@ impl RaftNode {
 
     /// Returns whether this member has the Raft role that it was added with: it is a voter, or it
     /// was added as a learner.
-    pub(super) fn has_intended_raft_role(&self) -> bool {
+    pub(super) fn is_voter_or_was_added_as_learner(&self) -> bool {
         let own_id = self.inner.id;
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -324,7 +324,7 @@ impl RaftNode {
             .is_some_and(|time| time.elapsed() < 2 * self.inner.config.election_timeout)
     }
 
-    fn count_connected(&self, members: &MemberList) -> usize {
+    fn count_connected_members(&self, members: &MemberList) -> usize {
         members.iter().filter(|(id, _)| self.is_connected(*id)).count()
     }
 }
@@ -335,7 +335,7 @@ fn quorum_size(voter_count: usize) -> usize {
 
 /// Returns the members that the user added as voters or has promoted, including those that do not
 /// vote in Raft yet.
-fn intended_voters(members: &MemberList) -> MemberList {
+fn members_meant_to_be_voters(members: &MemberList) -> MemberList {
     members.iter().filter(|(_, member)| !member.learner).cloned().collect()
 }
 

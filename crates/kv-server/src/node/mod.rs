@@ -194,7 +194,7 @@ impl RaftNode {
 
     /// Returns a future that completes once this member has had no leader for `duration`, or the
     /// member has been dropped.
-    pub fn wait_until_leaderless(
+    pub fn wait_until_leaderless_for_duration(
         &self,
         duration: Duration,
     ) -> impl Future<Output = ()> + Send + 'static {
@@ -327,7 +327,9 @@ impl RaftNode {
             let time_left = deadline.saturating_duration_since(Instant::now());
 
             let attempt = match leader {
-                Some(id) if id == self.inner.id => self.handle_locally(&request, time_left).await,
+                Some(id) if id == self.inner.id => {
+                    self.try_request_as_local_leader(&request, time_left).await
+                }
                 Some(id) => {
                     self.forward_to_leader(id, &request, time_left, &mut leader_changes).await
                 }
@@ -353,7 +355,11 @@ impl RaftNode {
         }
     }
 
-    async fn handle_locally(&self, request: &PeerRequest, timeout: Duration) -> LeaderAttempt {
+    async fn try_request_as_local_leader(
+        &self,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> LeaderAttempt {
         match tokio::time::timeout(timeout, self.handle_as_leader(request.clone())).await {
             Ok(response) => LeaderAttempt::from_response(response),
             Err(_) => LeaderAttempt::Done(Err(EtcdError::Timeout)),

@@ -38,7 +38,7 @@ impl PeerRequestHandler for RaftNode {
     }
 
     fn has_log_space(&self) -> bool {
-        !self.is_log_full()
+        !self.is_log_out_of_disk_space()
     }
 
     fn record_leader_contact(&self) {
@@ -52,14 +52,14 @@ impl PeerRequestHandler for RaftNode {
             }
             PeerRequest::Removed => {
                 tracing::info!("member {from:x} reports that this member was removed");
-                self.spawn_removal_check();
+                self.spawn_stop_if_removed_from_cluster();
                 PeerResponse::Done
             }
             PeerRequest::Hash(revision) => match self.inner.state_machine.hash_kv(revision).await {
                 Ok(hash) => PeerResponse::Hash(hash.hash, hash.compacted),
                 Err(error) => PeerResponse::Refused(error),
             },
-            PeerRequest::Leaving => self.drain_requests_to_old_leader(from).await,
+            PeerRequest::Leaving => self.wait_for_new_leader_and_own_requests(from).await,
             request if self.is_leader() => {
                 let handling = self.handle_as_leader(request);
                 let response = tokio::time::timeout(self.request_timeout(), handling).await;
@@ -97,10 +97,10 @@ impl RaftNode {
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        // `is_primary_lessor` says that this member runs the lease timers. They start only once the
+        // `is_running_lease_timers` says that this member runs the lease timers. They start only once the
         // entries of earlier leaders are applied, so running timers prove that those entries are
         // applied.
-        is_sole_voter && self.inner.state_machine.is_primary_lessor()
+        is_sole_voter && self.inner.state_machine.is_running_lease_timers()
     }
 
     /// Handles a request that only the leader can answer. The caller has checked that this member
@@ -109,11 +109,13 @@ impl RaftNode {
     pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
         let machine = &self.inner.state_machine;
         match request {
-            PeerRequest::Propose(command) => match self.check_disk_space(&command.change) {
-                Ok(()) => self.propose_as_leader(command).await,
-                Err(error) => PeerResponse::Refused(error),
-            },
-            PeerRequest::ReadIndex => self.confirm_read_index().await,
+            PeerRequest::Propose(command) => {
+                match self.reject_write_if_disk_full(&command.change) {
+                    Ok(()) => self.propose_as_leader(command).await,
+                    Err(error) => PeerResponse::Refused(error),
+                }
+            }
+            PeerRequest::ReadIndex => self.confirm_leadership_for_read_index().await,
             PeerRequest::KeepAlive(id) => match machine.lease_keepalive(id).await {
                 Ok(ttl) => PeerResponse::Ttl(ttl),
                 Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
@@ -121,7 +123,9 @@ impl RaftNode {
             },
             // Lease deadlines exist only in the memory of the *primary lessor*, a leader that a
             // majority has confirmed.
-            PeerRequest::TimeToLive(..) if !machine.is_primary_lessor() => PeerResponse::NotLeader,
+            PeerRequest::TimeToLive(..) if !machine.is_running_lease_timers() => {
+                PeerResponse::NotLeader
+            }
             PeerRequest::TimeToLive(id, with_keys) => {
                 match machine.lease_time_to_live(id, with_keys) {
                     Ok(lease) => PeerResponse::Lease(lease),
@@ -139,7 +143,7 @@ impl RaftNode {
 
     /// Confirms this member's leadership with a majority, and returns the index up to which a
     /// linearizable read must wait.
-    async fn confirm_read_index(&self) -> PeerResponse {
+    async fn confirm_leadership_for_read_index(&self) -> PeerResponse {
         let raft = &self.inner.raft;
         match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(read) => PeerResponse::Index(read.read_log_id().index()),

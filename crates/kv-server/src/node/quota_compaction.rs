@@ -25,7 +25,7 @@ impl KeptHistory {
     /// Small steps come first, because lagging watches need the newest revisions.
     const STEPS: [Self; 3] = [Self::Half, Self::Eighth, Self::Nothing];
 
-    fn oldest_revision(self, compacted: Revision, current: Revision) -> Revision {
+    fn oldest_revision_to_keep(self, compacted: Revision, current: Revision) -> Revision {
         let history_len = current - compacted;
         match self {
             Self::Half => current - history_len / 2,
@@ -40,7 +40,7 @@ impl RaftNode {
     /// last resort, because clients may rely on the configured retention. Does nothing if
     /// auto-compaction is off or the disk is full.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
-        self.record_lowest_usage();
+        self.update_used_bytes_low_water_mark();
 
         let machine = &self.inner.state_machine;
         let is_compaction_off = matches!(
@@ -55,7 +55,7 @@ impl RaftNode {
             tokio::time::timeout(EARLY_COMPACTION_TIMEOUT, self.compact_to_free_quota(bytes)).await;
     }
 
-    fn record_lowest_usage(&self) {
+    fn update_used_bytes_low_water_mark(&self) {
         // A running compaction holds the lock, and sets the low point itself when it completes.
         if let Ok(mut lowest_used) = self.inner.lowest_used_bytes.try_lock() {
             *lowest_used = self.inner.state_machine.count_used_bytes().min(*lowest_used);
@@ -104,7 +104,7 @@ impl RaftNode {
         let (current, compacted) = machine
             .with_reader(|reader| Ok((reader.revision(), reader.compacted_revision())))
             .ok()?;
-        let oldest_kept_revision = kept.oldest_revision(compacted, current);
+        let oldest_kept_revision = kept.oldest_revision_to_keep(compacted, current);
 
         // The outcome is ignored, even a rejection by the state machine such as `Compacted`. If
         // another member compacted first, the space is freed anyway.

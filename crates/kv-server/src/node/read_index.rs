@@ -30,7 +30,7 @@ impl ReadIndexQueue {
 
 /// Requests one read index for each batch of waiting reads. A read that arrives during a request
 /// waits for the next batch, because the current index may predate the read.
-pub(super) async fn run_read_index_rounds(
+pub(super) async fn run_batched_read_index_loop(
     node: RaftNode,
     mut queue: mpsc::UnboundedReceiver<ReadWaiter>,
 ) {

@@ -76,7 +76,7 @@ pub(super) async fn force_single_member_cluster(
     };
 
     let own_id = identity.member;
-    let old_membership = machine.applied_position().membership;
+    let old_membership = machine.applied_log_id_and_membership().membership;
     if old_membership.nodes().all(|(id, _)| *id == own_id) {
         return Ok(());
     }
@@ -93,7 +93,7 @@ pub(super) async fn force_single_member_cluster(
 
     // The rewrite is atomic: a crash leaves either the old membership or the new.
     machine
-        .rewrite_applied_position(position)
+        .rebuild_db_with_log_id_and_membership(position)
         .await
         .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
     // The log's entries name the other members, so they must not be read again.
@@ -127,7 +127,7 @@ fn write_restored_member(
     members: BTreeMap<MemberId, RaftMember>,
 ) -> Result<Revision> {
     let directory = &config.data_dir;
-    let position = initial_applied_position(&members);
+    let position = build_initial_log_id_and_membership(&members);
     let revision = state_machine::restore_from_snapshot(database, directory, &position)
         .map_err(|error| error.with_prefix(&file.display().to_string()))?;
 
@@ -170,7 +170,7 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
     entries.filter_map(io::Result::ok).map(|entry| entry.file_name())
 }
 
-pub(super) fn initial_applied_position(
+pub(super) fn build_initial_log_id_and_membership(
     members: &BTreeMap<MemberId, RaftMember>,
 ) -> AppliedLogPosition {
     let log_id =
@@ -197,9 +197,10 @@ pub(super) async fn apply_remaining_log_entries(
     let is_log_empty = last_index == 0;
 
     loop {
-        let next_index = machine.applied_position().applied.map_or(0, |id| id.index + 1);
+        let next_index =
+            machine.applied_log_id_and_membership().applied.map_or(0, |id| id.index + 1);
         if is_log_empty || next_index > last_index {
-            return Ok(machine.applied_position().applied);
+            return Ok(machine.applied_log_id_and_membership().applied);
         }
 
         let batch_end = last_index.min(next_index + REPLAY_BATCH_ENTRIES);

@@ -48,10 +48,11 @@ impl RaftNode {
     ) -> Result<Self> {
         identity::reject_etcd_data_dir(&config.data_dir)?;
         let lock = DataDirLock::acquire(&config.data_dir)?;
-        let refuses_peers = listeners.iter().any(ConnectionListener::refuses_other_hosts);
+        let refuses_peers =
+            listeners.iter().any(ConnectionListener::is_gated_on_non_loopback_address);
         // A first start must fail before it takes the host's records over.
         if refuses_peers
-            && config.starts_with_other_members()
+            && config.is_configured_for_multi_member_cluster()
             && MemberBootstrapRecord::read(&config.data_dir)?.is_none()
         {
             return Err(refused_peers_error());
@@ -76,7 +77,7 @@ impl RaftNode {
 
         node.resume_or_bootstrap(identity.initial_members).await?;
 
-        tokio::spawn(read_index::run_read_index_rounds(node.clone(), read_waiters));
+        tokio::spawn(read_index::run_batched_read_index_loop(node.clone(), read_waiters));
         node.spawn_background_tasks();
         Ok(node)
     }
@@ -88,7 +89,8 @@ impl RaftNode {
             membership.log_id().is_some().then(|| membership.membership().nodes().count())
         });
         let count = count_members.await.map_err(|error| start_failed_error(&error))?;
-        Ok(count.map_or(self.inner.config.starts_with_other_members(), |count| count > 1))
+        Ok(count
+            .map_or(self.inner.config.is_configured_for_multi_member_cluster(), |count| count > 1))
     }
 
     async fn open_storage_and_start_raft(
@@ -101,7 +103,7 @@ impl RaftNode {
         let id = identity.member;
         let cluster = identity.cluster;
         let peers = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
-        let (state_machine, log) = open_storage(config, identity).await?;
+        let (state_machine, log) = open_state_machine_and_raft_log(config, identity).await?;
         if config.initial_corrupt_check {
             check_kv_hash_matches_peers(&state_machine, &peers, id).await?;
         }
@@ -211,7 +213,9 @@ impl RaftNode {
 
     /// Waits until this member is ready: there is a leader, the local state is up to date, the
     /// member's name and URLs are published, and it is a voter unless it was added as a learner.
-    pub async fn publish_and_wait_ready(&self) -> std::result::Result<(), NodeStopReason> {
+    pub async fn publish_member_urls_and_wait_ready(
+        &self,
+    ) -> std::result::Result<(), NodeStopReason> {
         loop {
             let is_up_to_date = tokio::select! {
                 ready = self.wait_for_linearizable_state() => ready.is_ok(),
@@ -221,7 +225,7 @@ impl RaftNode {
                 // Publishing the client URLs marks this member as started, which
                 // `reject_repeated_bootstrap` relies on.
                 let is_published = self.publish_name_and_urls().await;
-                if is_published && self.has_intended_raft_role() {
+                if is_published && self.is_voter_or_was_added_as_learner() {
                     return Ok(());
                 }
             }
@@ -243,7 +247,7 @@ async fn load_identity_or_init_data_dir(
         return Ok(identity);
     }
 
-    let identity = resolve_new_identity(config, connector, listeners).await?;
+    let identity = derive_or_fetch_member_identity(config, connector, listeners).await?;
     ensure_external_log_dir_if_set(config)?;
     embedded_migration::migrate_store_to_first_member(config, &identity)?;
     // The identity file comes last. After a crash before this point, the next start counts as the
@@ -252,7 +256,7 @@ async fn load_identity_or_init_data_dir(
     Ok(identity)
 }
 
-async fn resolve_new_identity(
+async fn derive_or_fetch_member_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
@@ -373,13 +377,13 @@ async fn reject_repeated_bootstrap(
         // A peer with an empty member list is still bootstrapping too. The first list that is not
         // empty decides whether this member may start.
         if !members.is_empty() {
-            return check_listed_as_unstarted(&members, own_id, url);
+            return require_own_member_never_started(&members, own_id, url);
         }
     }
     Ok(())
 }
 
-fn check_listed_as_unstarted(
+fn require_own_member_never_started(
     members: &[(MemberId, RaftMember)],
     own_id: MemberId,
     url: &MemberUrl,
@@ -472,12 +476,12 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str
         format!(
             "add it first: {}",
             command!("netpipe kv member add")
-                .operand_with_options(&config.name, &command!("--peer-urls", own_urls))
+                .append_operand_with_options(&config.name, &command!("--peer-urls", own_urls))
         ),
     )
 }
 
-async fn open_storage(
+async fn open_state_machine_and_raft_log(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<(StateMachine, RaftLog)> {
@@ -488,7 +492,7 @@ async fn open_storage(
         .await
         .map_err(|error| start_failed_error(&error))??;
 
-    let mut log = open_and_claim_raft_log(config, identity).await?;
+    let mut log = open_raft_log_and_persist_owner(config, identity).await?;
     if config.force_new_cluster {
         recover::force_single_member_cluster(config, identity, &state_machine, &mut log).await?;
     }
@@ -520,13 +524,16 @@ fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     }
 }
 
-async fn open_and_claim_raft_log(
+async fn open_raft_log_and_persist_owner(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<RaftLog> {
     let log = RaftLog::open(&log_dir::resolve_log_dir(&config.data_dir)?)?;
-    log.persist_owner(RaftMemberIdentity { cluster: identity.cluster, member: identity.member })
-        .await?;
+    log.persist_owning_member_and_cluster(RaftMemberIdentity {
+        cluster: identity.cluster,
+        member: identity.member,
+    })
+    .await?;
     Ok(log)
 }
 

@@ -53,7 +53,7 @@ impl RaftNode {
             .map(|(id, _)| id)
             .filter(|id| self.is_connected_peer(*id))
             .collect();
-        if !self.find_successor().await {
+        if !self.hand_leadership_to_any_voter().await {
             return;
         }
 
@@ -66,15 +66,15 @@ impl RaftNode {
     }
 
     /// Offers leadership to the other voters in turn. Returns whether another member now leads.
-    async fn find_successor(&self) -> bool {
-        let candidates = self.leader_candidates();
+    async fn hand_leadership_to_any_voter(&self) -> bool {
+        let candidates = self.connected_voters_most_caught_up_first();
         // After an election timeout, a normal election would be as fast.
         let election_timeout = self.inner.config.election_timeout;
         let deadline = Instant::now() + election_timeout.min(SHUTDOWN_HANDOVER_TIMEOUT);
 
         // Try each candidate once regardless of the deadline, and then repeat until it passes.
         for &candidate in &candidates {
-            if self.offer_leadership(candidate).await {
+            if self.try_transfer_leadership_once(candidate).await {
                 return true;
             }
         }
@@ -82,7 +82,7 @@ impl RaftNode {
             if Instant::now() >= deadline {
                 break;
             }
-            if self.offer_leadership(candidate).await {
+            if self.try_transfer_leadership_once(candidate).await {
                 return true;
             }
         }
@@ -90,19 +90,19 @@ impl RaftNode {
     }
 
     /// Asks `candidate` to take over. Returns whether any other member leads soon after.
-    async fn offer_leadership(&self, candidate: MemberId) -> bool {
+    async fn try_transfer_leadership_once(&self, candidate: MemberId) -> bool {
         let _ = self.inner.raft.trigger().transfer_leader(candidate).await;
         self.wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id).await
     }
 
-    fn leader_candidates(&self) -> Vec<MemberId> {
-        let mut voters = self.read_voter_progress();
+    fn connected_voters_most_caught_up_first(&self) -> Vec<MemberId> {
+        let mut voters = self.read_voter_replication_progress();
         voters.retain(|voter| self.is_connected_peer(voter.id));
         voters.sort_unstable_by_key(|voter| Reverse((voter.matched_index, voter.id)));
         voters.into_iter().map(|voter| voter.id).collect()
     }
 
-    fn read_voter_progress(&self) -> Vec<VoterProgress> {
+    fn read_voter_replication_progress(&self) -> Vec<VoterProgress> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref();
@@ -179,7 +179,10 @@ impl RaftNode {
     /// Handles the notice that the former leader `leaving` is stopping. Waits until this member
     /// follows a new leader, and then until its own requests in flight have finished. Each wait has
     /// a timeout.
-    pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
+    pub(super) async fn wait_for_new_leader_and_own_requests(
+        &self,
+        leaving: MemberId,
+    ) -> PeerResponse {
         let has_new_leader =
             self.wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving).await;
         if has_new_leader {

@@ -148,7 +148,7 @@ impl PeerConnectionPool {
         for url in urls.iter().filter_map(|url| url.parse().ok()) {
             match connect_with_timeout(&self.connector, &url, &hello).await {
                 Ok(connection) => {
-                    self.forget_rejection(peer);
+                    self.clear_peer_does_not_know_us(peer);
                     return Ok(connection);
                 }
                 Err(error) => last_error = error,
@@ -161,9 +161,9 @@ impl PeerConnectionPool {
         if let ConnectError::Refused(reason) = &last_error {
             tracing::warn!("member {peer:x} refuses the connection: {reason}");
             if *reason == HandshakeRejectionReason::Stranger {
-                self.record_rejection(peer);
+                self.record_peer_does_not_know_us(peer);
             } else {
-                self.forget_rejection(peer);
+                self.clear_peer_does_not_know_us(peer);
             }
         }
         Err(last_error)
@@ -171,11 +171,11 @@ impl PeerConnectionPool {
 
     /// Records that `peer` does not know this member, which suggests that this member was removed
     /// from the cluster.
-    fn record_rejection(&self, peer: MemberId) {
+    fn record_peer_does_not_know_us(&self, peer: MemberId) {
         lock_ignoring_poison(&self.rejected_by).insert(peer, Instant::now());
     }
 
-    fn forget_rejection(&self, peer: MemberId) {
+    fn clear_peer_does_not_know_us(&self, peer: MemberId) {
         lock_ignoring_poison(&self.rejected_by).remove(&peer);
     }
 
@@ -349,7 +349,7 @@ impl PeerConnection {
         // Register before the check, so that a concurrent `close` cannot miss this sender.
         self.pending.register(id, sender);
         if self.is_closed_or_stale() {
-            self.pending.fail_all();
+            self.pending.fail_all_pending_requests();
         }
         id
     }
@@ -365,7 +365,7 @@ impl PeerConnection {
         let id = self.register_response_sender(ResponseSender::Once(sender));
         let bytes = frame::encode(kind, id, request)
             .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
-        self.pending.start_stale_timer();
+        self.pending.note_first_unanswered_request_time();
 
         // Failing to queue the frame means that it was never sent. Once it is queued, the peer may
         // have received it.
@@ -448,11 +448,11 @@ impl PendingResponses {
     }
 
     /// Drops all senders, so that their callers stop waiting.
-    fn fail_all(&self) {
+    fn fail_all_pending_requests(&self) {
         lock_ignoring_poison(&self.senders).clear();
     }
 
-    fn start_stale_timer(&self) {
+    fn note_first_unanswered_request_time(&self) {
         lock_ignoring_poison(&self.unanswered_since).get_or_insert_with(Instant::now);
     }
 
@@ -478,7 +478,7 @@ impl PendingResponses {
     /// Marks the connection as ended, so that the pool replaces it, and fails the waiting callers.
     fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        self.fail_all();
+        self.fail_all_pending_requests();
     }
 }
 
@@ -497,11 +497,11 @@ impl MultiplexedRequestStream {
     }
 
     pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
-        self.queue_frame(frame::encode_raw(kind, self.id, body)?).await
+        self.queue_frame(frame::encode_frame_from_body_bytes(kind, self.id, body)?).await
     }
 
     async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
-        self.pending.start_stale_timer();
+        self.pending.note_first_unanswered_request_time();
         self.outgoing.send(bytes).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 

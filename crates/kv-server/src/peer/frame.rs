@@ -102,7 +102,11 @@ pub(super) fn encode(kind: PeerFrameKind, id: u32, body: &impl Serialize) -> io:
     fill_header(kind, id, frame)
 }
 
-pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn encode_frame_from_body_bytes(
+    kind: PeerFrameKind,
+    id: u32,
+    body: &[u8],
+) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; HEADER_BYTES];
     frame.extend_from_slice(body);
     fill_header(kind, id, frame)
@@ -212,7 +216,7 @@ mod tests {
 
     #[tokio::test]
     async fn damaged_truncated_and_foreign_frames_are_rejected() {
-        let bytes = encode_raw(PeerFrameKind::Chunk, 1, b"some bytes").unwrap();
+        let bytes = encode_frame_from_body_bytes(PeerFrameKind::Chunk, 1, b"some bytes").unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -225,7 +229,7 @@ mod tests {
             assert!(receive_from_bytes(&bytes[..length]).await.is_err(), "{length} bytes");
         }
 
-        let too_long = encode_raw(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
+        let too_long = encode_frame_from_body_bytes(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
         assert!(receive_from_bytes(&too_long).await.is_err());
         assert!(receive_from_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.is_err());
     }

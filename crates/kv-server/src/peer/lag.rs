@@ -30,7 +30,7 @@ impl CatchUpLogRetention {
         self.min_replicated_index.store(index, Ordering::Relaxed);
     }
 
-    pub(super) fn needs_snapshot(&self, index: u64) -> bool {
+    pub(super) fn is_index_too_old_to_replicate(&self, index: u64) -> bool {
         index < self.min_replicated_index.load(Ordering::Relaxed)
     }
 }

@@ -259,7 +259,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     /// A network error ends the pipeline, and so does a follower that rejects the entries, because
     /// later responses would be meaningless.
     async fn step(mut self) -> Option<(AppendResponse, Option<Self>)> {
-        let response = self.send_until_next_response().await?;
+        let response = self.send_appends_until_next_response().await?;
         let is_accepted = response.as_ref().is_ok_and(Result::is_ok);
         let next_state = if is_accepted { Some(self) } else { None };
         Some((response, next_state))
@@ -267,10 +267,12 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
 
     /// Returns the next response, and sends further requests while waiting. Returns `None` once all
     /// requests are sent and answered.
-    async fn send_until_next_response(&mut self) -> Option<AppendResponse> {
+    async fn send_appends_until_next_response(&mut self) -> Option<AppendResponse> {
         while self.requests.is_some() || self.in_flight > 0 {
             match self.next_event().await {
-                PipelineEvent::Response(response) => return Some(self.record_response(response)),
+                PipelineEvent::Response(response) => {
+                    return Some(self.mark_append_answered_and_record_rtt(response));
+                }
                 PipelineEvent::Request(request) => {
                     if let Err(error) = self.send_request(request).await {
                         return Some(Err(io_error_to_rpc_error(&error)));
@@ -303,7 +305,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         }
     }
 
-    fn record_response(
+    fn mark_append_answered_and_record_rtt(
         &mut self,
         response: io::Result<StreamAppendResult<TypeConfig>>,
     ) -> AppendResponse {
@@ -333,7 +335,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         // The entry just before the request's entries shows how far behind the member is.
         // Heartbeats, which have no entries, are still sent to a member that needs a snapshot.
         let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
-        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
+        if !request.entries.is_empty()
+            && self.peers.catch_up.is_index_too_old_to_replicate(prev_index)
+        {
             return Err(io::ErrorKind::TimedOut.into());
         }
         self.stream.send(PeerFrameKind::Append, &request).await

@@ -136,7 +136,7 @@ async fn serve_connection(
 }
 
 /// Returns whether the sender is not a member yet, in which case it sends the cluster id 0.
-fn is_from_joining_peer(hello: &PeerHello) -> bool {
+fn is_hello_from_non_member(hello: &PeerHello) -> bool {
     hello.cluster == 0
 }
 
@@ -161,7 +161,7 @@ fn find_handshake_rejection(
     if hello.version != PROTOCOL_VERSION {
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
-    if is_from_joining_peer(hello) {
+    if is_hello_from_non_member(hello) {
         // A peer that is not a member yet has no ids to check. Its session is limited to listing
         // the members.
         return None;
@@ -222,7 +222,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         Ok(Self {
             handler,
             peer_id: hello.from,
-            is_joining: is_from_joining_peer(hello),
+            is_joining: is_hello_from_non_member(hello),
             outgoing,
             call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
             append_stream: None,
@@ -266,7 +266,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     ///
     /// If `MAX_CONCURRENT_CALLS` tasks are running, waits for one of them to end, and no further
     /// frames are read meanwhile.
-    async fn spawn_and_respond<T, E>(
+    async fn spawn_task_that_sends_response<T, E>(
         &self,
         frame_id: u32,
         work: impl Future<Output = Result<T, E>> + Send + 'static,
@@ -289,7 +289,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         let is_pre_vote = frame.kind == PeerFrameKind::PreVote;
         let message: VoteMessage = frame.decode_body()?;
         let raft = self.handler.raft().clone();
-        self.spawn_and_respond(frame.id, async move {
+        self.spawn_task_that_sends_response(frame.id, async move {
             let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await?;
             let request = message.into_request(own_vote);
             if is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await }
@@ -301,8 +301,10 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     async fn handle_leader_transfer(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: TransferLeaderRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
-        self.spawn_and_respond(frame.id, async move { raft.handle_transfer_leader(request).await })
-            .await
+        self.spawn_task_that_sends_response(frame.id, async move {
+            raft.handle_transfer_leader(request).await
+        })
+        .await
     }
 
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
@@ -312,7 +314,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         }
         let handler = self.handler.clone();
         let from = self.peer_id;
-        self.spawn_and_respond(frame.id, async move {
+        self.spawn_task_that_sends_response(frame.id, async move {
             Ok::<_, io::Error>(handler.handle_request(from, request).await)
         })
         .await
@@ -446,7 +448,7 @@ async fn answer_with_empty_member_list(
     };
     let (mut reader, writer) = tokio::io::split(connection);
     let hello = receive_hello(&mut reader).await?;
-    if !hello.as_ref().is_some_and(is_from_joining_peer) {
+    if !hello.as_ref().is_some_and(is_hello_from_non_member) {
         return Ok(());
     }
 
@@ -478,7 +480,11 @@ async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
 ) -> bool {
     let frame = match outcome {
         Ok(response) => frame::encode(PeerFrameKind::Response, id, &response),
-        Err(error) => frame::encode_raw(PeerFrameKind::Failed, id, error.to_string().as_bytes()),
+        Err(error) => frame::encode_frame_from_body_bytes(
+            PeerFrameKind::Failed,
+            id,
+            error.to_string().as_bytes(),
+        ),
     };
     match frame {
         Ok(frame) => outgoing.send(frame).await.is_ok(),

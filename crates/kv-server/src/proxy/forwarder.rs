@@ -22,7 +22,8 @@ use super::members::{
 };
 use crate::service::{RouterHttpResponse, status_to_trailers};
 use netpipe_store::etcd::{
-    is_member_unavailable, is_streaming_or_blocking_rpc, was_not_executed, was_not_sent,
+    is_member_unavailable, is_streaming_or_blocking_rpc, was_call_certainly_not_executed,
+    was_not_sent,
 };
 use netpipe_store::proto::etcdserverpb::RangeRequest;
 
@@ -87,7 +88,7 @@ impl RequestForwarder {
         let response = if head.uri.path() == KEEP_ALIVE_METHOD {
             self.forward_stream(http::Request::from_parts(head, body)).await
         } else {
-            self.forward_buffered(&head, body).await
+            self.buffer_body_and_forward_with_failover(&head, body).await
         };
 
         // The member's connection may still break while the body streams, so the body is wrapped to
@@ -99,7 +100,7 @@ impl RequestForwarder {
         }
     }
 
-    async fn forward_buffered(
+    async fn buffer_body_and_forward_with_failover(
         &self,
         head: &http::request::Parts,
         body: Body,
@@ -120,7 +121,7 @@ impl RequestForwarder {
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
-        let policy = choose_policy(path, body_copy, is_read);
+        let policy = choose_member_selection_policy(path, body_copy, is_read);
 
         let mut tried_members = Vec::new();
         let mut last_result = Err(Status::unavailable("no member of the store responds"));
@@ -129,12 +130,12 @@ impl RequestForwarder {
             let request = http::Request::from_parts(head.clone(), body_copy);
             last_result = self.send_to_member(&member, request, is_read).await;
 
-            let Some(failure) = failure_status(&last_result) else {
+            let Some(failure) = extract_grpc_error_status(&last_result) else {
                 break;
             };
             // Whether later requests should avoid this member is decided separately from whether
             // this request may go to another.
-            if should_avoid_member(&failure) {
+            if is_error_fault_of_upstream_member(&failure) {
                 self.members.mark_unreachable(&member);
             }
             if !is_safe_to_retry(&failure, is_read) {
@@ -143,7 +144,7 @@ impl RequestForwarder {
             tried_members.push(member);
         }
 
-        last_result.map_err(explain_if_not_sent)
+        last_result.map_err(reword_error_if_request_not_sent)
     }
 
     /// Sends a request to `member`. If the response takes longer than `SLOW_MEMBER_TIMEOUT`, marks
@@ -177,7 +178,11 @@ impl RequestForwarder {
         self.members.mark_unreachable(member);
         // A read can be abandoned and repeated elsewhere. A write may be taking effect, so keep
         // waiting for it.
-        if is_read { wait_while_member_responds(member, exchange).await } else { exchange.await }
+        if is_read {
+            await_response_while_probing_member(member, exchange).await
+        } else {
+            exchange.await
+        }
     }
 
     /// Forwards a streaming call to the first member that accepts a connection. The stream cannot
@@ -201,7 +206,7 @@ impl RequestForwarder {
     }
 }
 
-fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolicy {
+fn choose_member_selection_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolicy {
     if !is_read {
         // A follower would pass a write on to the leader anyway.
         return MemberSelectionPolicy::Leader;
@@ -216,14 +221,14 @@ fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolic
 }
 
 fn is_safe_to_retry(failure: &Status, is_read: bool) -> bool {
-    let had_no_effect =
-        was_not_executed(failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
+    let had_no_effect = was_call_certainly_not_executed(failure)
+        || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
     had_no_effect || (is_read && is_member_unavailable(failure))
 }
 
 /// Waits for the response to a slow read, for as long as `member` answers probes. Once a probe
 /// fails, returns `Unavailable`, so that the read can be repeated at another member.
-async fn wait_while_member_responds(
+async fn await_response_while_probing_member(
     member: &UpstreamMember,
     mut exchange: impl Future<Output = Result<RouterHttpResponse, Status>> + Unpin,
 ) -> Result<RouterHttpResponse, Status> {
@@ -240,7 +245,7 @@ async fn wait_while_member_responds(
 
 /// Returns the error of a call, whether it came from the transport or in the response's headers.
 /// `None` means that the call has not failed so far.
-fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status> {
+fn extract_grpc_error_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status> {
     let status = match result {
         // A gRPC call that fails at once has its status in the headers. Headers without a status
         // mean that a body follows.
@@ -252,7 +257,7 @@ fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status>
 
 /// Rewords the error of a request that could not be sent to a member. Otherwise the client would
 /// think that the proxy itself is down. Other errors are returned unchanged.
-fn explain_if_not_sent(status: Status) -> Status {
+fn reword_error_if_request_not_sent(status: Status) -> Status {
     if !was_not_sent(&status) {
         return status;
     }
@@ -269,7 +274,7 @@ pub fn add_header_disabling_cert_auth(headers: &mut http::HeaderMap) {
 
 /// Returns whether an error is the member's fault, so that further requests to that member would
 /// probably fail too.
-fn should_avoid_member(status: &Status) -> bool {
+fn is_error_fault_of_upstream_member(status: &Status) -> bool {
     // A status that a member sent has no source; one made from a connection error has.
     let is_transport_error = std::error::Error::source(status).is_some();
     is_transport_error || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)

@@ -148,7 +148,7 @@ impl UpstreamMember {
         // A member that rejects the request, for example for lack of permission, is still
         // reachable.
         let is_unreachable = matches!(&result, Err(status) if is_member_unavailable(status));
-        self.record_health(is_unreachable);
+        self.set_member_reachability(is_unreachable);
 
         // The response's header names the member that answered, which is how the proxy learns the
         // id behind this URL.
@@ -173,7 +173,7 @@ impl UpstreamMember {
         Ok(response?.into_inner())
     }
 
-    fn record_health(&self, is_unreachable: bool) {
+    fn set_member_reachability(&self, is_unreachable: bool) {
         let was_unreachable = self.unreachable.swap(is_unreachable, Ordering::Relaxed);
         if is_unreachable && !was_unreachable {
             tracing::warn!("the store at {} does not respond", self.url);
@@ -197,16 +197,16 @@ impl UpstreamMemberPool {
         }))
     }
 
-    fn read_members(&self) -> RwLockReadGuard<'_, Vec<Arc<UpstreamMember>>> {
+    fn read_lock_member_list(&self) -> RwLockReadGuard<'_, Vec<Arc<UpstreamMember>>> {
         self.members.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn count(&self) -> usize {
-        self.read_members().len()
+        self.read_lock_member_list().len()
     }
 
     pub fn count_unreachable(&self) -> usize {
-        self.read_members().iter().filter(|member| member.is_unreachable()).count()
+        self.read_lock_member_list().iter().filter(|member| member.is_unreachable()).count()
     }
 
     /// Picks a member that is not in `tried`, preferring reachable members. Returns `None` once all
@@ -216,9 +216,9 @@ impl UpstreamMemberPool {
         tried: &[Arc<UpstreamMember>],
         policy: MemberSelectionPolicy,
     ) -> Option<Arc<UpstreamMember>> {
-        let members = self.read_members();
-        let candidates = find_candidates(&members, tried);
-        if let Some(index) = self.preferred_index(&candidates, policy) {
+        let members = self.read_lock_member_list();
+        let candidates = untried_members_preferring_reachable(&members, tried);
+        if let Some(index) = self.index_of_member_preferred_by_policy(&candidates, policy) {
             return candidates.get(index).copied().cloned();
         }
 
@@ -230,7 +230,7 @@ impl UpstreamMemberPool {
     }
 
     /// Returns the index of the candidate that `policy` prefers, or `None` if round robin decides.
-    fn preferred_index(
+    fn index_of_member_preferred_by_policy(
         &self,
         candidates: &[&Arc<UpstreamMember>],
         policy: MemberSelectionPolicy,
@@ -249,7 +249,7 @@ impl UpstreamMemberPool {
         }
     }
 
-    pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
+    pub fn pick_connection_for_own_requests(&self) -> Result<EtcdConnection, Status> {
         self.pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
             .map(|member| member.internal_connection.clone())
             .ok_or_else(|| Status::unavailable("no member of the store responds"))
@@ -263,9 +263,9 @@ impl UpstreamMemberPool {
 
     /// Probes the members and refreshes the member list every `interval`, or sooner after a
     /// failure. Never returns.
-    pub async fn run_member_sync(&self, interval: Duration) {
+    pub async fn run_member_probe_and_refresh_loop(&self, interval: Duration) {
         loop {
-            let members = self.read_members().clone();
+            let members = self.read_lock_member_list().clone();
             let responses =
                 join_all(members.iter().map(|member| member.probe_and_update_health())).await;
             // Any one member list will do, so take the list of the first member in the pool that
@@ -285,7 +285,7 @@ impl UpstreamMemberPool {
     /// Asks any member who the leader is. If that fails, the leader counts as unknown until the
     /// next round.
     async fn refresh_leader_id(&self) {
-        let Ok(any_member_connection) = self.pick_internal_connection() else {
+        let Ok(any_member_connection) = self.pick_connection_for_own_requests() else {
             return;
         };
         let call = any_member_connection.call_with_reauth(|connection| async move {
@@ -324,7 +324,7 @@ impl UpstreamMemberPool {
     }
 
     fn has_member(&self, id: u64) -> bool {
-        self.read_members().iter().any(|member| member.id() == id)
+        self.read_lock_member_list().iter().any(|member| member.id() == id)
     }
 
     /// Connects to the first client URL at which the member `listed` responds. Each URL is probed,
@@ -355,7 +355,7 @@ impl UpstreamMemberPool {
 }
 
 /// Returns the reachable members that are not in `tried`, or else the unreachable ones.
-fn find_candidates<'m>(
+fn untried_members_preferring_reachable<'m>(
     members: &'m [Arc<UpstreamMember>],
     tried: &[Arc<UpstreamMember>],
 ) -> Vec<&'m Arc<UpstreamMember>> {

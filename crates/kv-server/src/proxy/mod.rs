@@ -32,7 +32,8 @@ pub use self::registration::ProxyRegistrar;
 use self::request_router::ProxyServiceDispatcher;
 use super::config::{MemberTlsConfig, MemberUrl, parse_tcp_and_unix_urls};
 use super::serve::{
-    MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signals, with_shared_connection_limit,
+    MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signal_handlers,
+    with_shared_connection_limit,
 };
 use super::service::MAX_STREAMS;
 use super::tls::{self, ConnectionGate, ConnectionListener, TlsHandshakePolicy, TlsListenerKind};
@@ -82,7 +83,7 @@ struct ProxyListeners {
 
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let listeners = config.bind_all_listeners().await?;
-    let shutdown = install_shutdown_signals()?;
+    let shutdown = install_shutdown_signal_handlers()?;
     let members = UpstreamMemberPool::new(&config.client_config)?;
     let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
 
@@ -95,7 +96,7 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     sd_notify::send_ready();
     let ended_server = tokio::select! {
         Some(ended) = servers.join_next() => Some(ended),
-        () = config.run_member_sync_and_register(&members) => None,
+        () = config.keep_members_fresh_and_proxy_registered(&members) => None,
         () = shutdown => None,
     };
     sd_notify::send_stopping();
@@ -137,7 +138,7 @@ pub fn parse_listen_addresses(
 
 impl ProxyConfig {
     /// Returns the member entry that represents this proxy, or `None` without an advertised URL.
-    fn advertised_member(&self) -> Option<pb::Member> {
+    fn build_own_member_list_entry(&self) -> Option<pb::Member> {
         let url = self.advertise.clone()?;
         Some(pb::Member {
             name: self.name.clone(),
@@ -165,7 +166,7 @@ impl ProxyConfig {
         let mut client_listeners =
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
         for listener in &mut client_listeners {
-            listener.set_gate(self.gate.as_ref());
+            listener.set_gate_unless_client_cert_required(self.gate.as_ref());
         }
         let metrics_listeners =
             bind_listeners("--metrics-addr", &mut self.listen_metrics, tls, insecure).await?;
@@ -187,13 +188,15 @@ impl ProxyConfig {
     }
 
     /// Keeps the member list up to date, and the proxy registered. Never returns.
-    async fn run_member_sync_and_register(&self, members: &UpstreamMemberPool) {
+    async fn keep_members_fresh_and_proxy_registered(&self, members: &UpstreamMemberPool) {
         let registration = async {
-            if let (Some(resolver), Some(own_member)) = (&self.resolver, self.advertised_member()) {
+            if let (Some(resolver), Some(own_member)) =
+                (&self.resolver, self.build_own_member_list_entry())
+            {
                 resolver.keep_registered(members, &own_member).await;
             }
         };
-        tokio::join!(members.run_member_sync(self.sync_interval), registration);
+        tokio::join!(members.run_member_probe_and_refresh_loop(self.sync_interval), registration);
     }
 }
 

@@ -30,7 +30,7 @@ const NAMESPACED_METHOD_PREFIXES: [&str; 5] = [
     "/v3electionpb.Election/",
 ];
 
-pub fn is_namespaced_method(path: &str) -> bool {
+pub fn grpc_method_needs_key_prefixing(path: &str) -> bool {
     NAMESPACED_METHOD_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
@@ -73,7 +73,7 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         // through this channel into the responses, where it ends the call.
         let (error_sender, error_receiver) = mpsc::channel(1);
         let prefixed_messages = if self.method.is_client_streaming() {
-            prefix_request_stream(self.namespace.clone(), client_messages, error_sender)
+            add_key_prefix_to_request_stream(self.namespace.clone(), client_messages, error_sender)
         } else {
             let mut message = client_messages.message().await?;
             if let Some(message) = &mut message {
@@ -105,7 +105,7 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
 }
 
 /// Adds the prefix to each of `messages`. Ends at the first error, which goes to `error_sender`.
-fn prefix_request_stream(
+fn add_key_prefix_to_request_stream(
     namespace: KeyNamespace,
     messages: Streaming<DynamicMessage>,
     error_sender: mpsc::Sender<Status>,
@@ -188,10 +188,12 @@ fn set_bytes_field(message: &mut DynamicMessage, field: &str, value: Vec<u8>) {
 fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
     for (field, value) in message.fields_mut() {
         match (field.name(), value) {
-            ("keys", Value::List(keys)) => keys.retain_mut(|key| strip_value_prefix(prefix, key)),
+            ("keys", Value::List(keys)) => {
+                keys.retain_mut(|key| strip_key_prefix_from_bytes_field(prefix, key));
+            }
             ("key" | "name", value) => {
                 // A single value without the prefix stays as it is.
-                strip_value_prefix(prefix, value);
+                strip_key_prefix_from_bytes_field(prefix, value);
             }
             _ => {}
         }
@@ -203,7 +205,7 @@ fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
 }
 
 /// Strips `prefix` from a bytes value. Returns false if the value does not start with `prefix`.
-fn strip_value_prefix(prefix: &[u8], value: &mut Value) -> bool {
+fn strip_key_prefix_from_bytes_field(prefix: &[u8], value: &mut Value) -> bool {
     let Some(key) = value.as_bytes_mut().filter(|key| key.starts_with(prefix)) else {
         return false;
     };

@@ -67,13 +67,17 @@ impl ProxyRegistrar {
         own_member: &pb::Member,
         lease: &mut LeaseId,
     ) -> Result<(), Status> {
-        let connection_to_member = members.pick_internal_connection()?;
+        let connection_to_member = members.pick_connection_for_own_requests()?;
         *lease = self.renew_or_grant_lease(&connection_to_member, *lease).await?;
-        let put = self.build_registration(own_member, *lease);
+        let put = self.build_registration_put_request(own_member, *lease);
         put_unless_present(&connection_to_member, &put).await
     }
 
-    fn build_registration(&self, own_member: &pb::Member, lease: LeaseId) -> pb::PutRequest {
+    fn build_registration_put_request(
+        &self,
+        own_member: &pb::Member,
+        lease: LeaseId,
+    ) -> pb::PutRequest {
         let endpoint = RegisteredEndpoint {
             op: ADD_ENDPOINT_OP,
             // A proxy has exactly one client URL.
@@ -124,7 +128,7 @@ impl ProxyRegistrar {
             ..pb::RangeRequest::default()
         };
 
-        let connection_to_member = members.pick_internal_connection()?;
+        let connection_to_member = members.pick_connection_for_own_requests()?;
         let response = connection_to_member.call_with_reauth(|connection| async move {
             connection.kv().range(request.clone()).await
         });

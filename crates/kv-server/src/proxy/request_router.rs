@@ -17,7 +17,7 @@ use super::ProxyConfig;
 use super::cluster::ProxyClusterService;
 use super::forwarder::RequestForwarder;
 use super::members::UpstreamMemberPool;
-use super::namespace::{NamespacedCall, is_namespaced_method};
+use super::namespace::{NamespacedCall, grpc_method_needs_key_prefixing};
 use super::upstream_watches::SharedUpstreamWatches;
 use super::watches::ProxyWatchService;
 use crate::service::{JsonGateway, RouterHttpResponse, is_grpc_request, text_response};
@@ -94,11 +94,12 @@ impl ProxyServiceDispatcher {
         let forwarder = RequestForwarder::new(members, config.max_request_bytes);
         let upstream_watches = SharedUpstreamWatches::new(forwarder.clone());
         let watch_service = ProxyWatchService::new(&upstream_watches, config.max_request_bytes);
-        let cluster_service = config.advertised_member().map(|own_member| ProxyClusterService {
-            forwarder: forwarder.clone(),
-            own_member,
-            resolver: config.resolver.clone(),
-        });
+        let cluster_service =
+            config.build_own_member_list_entry().map(|own_member| ProxyClusterService {
+                forwarder: forwarder.clone(),
+                own_member,
+                resolver: config.resolver.clone(),
+            });
 
         let services = Arc::new(SharedServices {
             forwarder,
@@ -142,7 +143,7 @@ impl ProxyServiceDispatcher {
         // The call comes back to this dispatcher, without the namespace, once its keys are
         // prefixed.
         let mut inner = self.clone_with_mode(ServingMode::All);
-        if !is_namespaced_method(path.path()) {
+        if !grpc_method_needs_key_prefixing(path.path()) {
             let Ok(response) = inner.call(request).await;
             return response;
         }

@@ -116,13 +116,20 @@ impl SharedUpstreamWatches {
         loop {
             // Each attempt reads the position anew, because the previous attempt may have advanced
             // it.
-            let Some((position, progress_requested)) = self.find_watch_state(&spec, watch_id)
+            let Some((position, progress_requested)) =
+                self.find_position_and_progress_signal(&spec, watch_id)
             else {
                 return;
             };
 
             let end_reason = self
-                .watch_one_member(&spec, watch_id, position, &progress_requested, &mut failures)
+                .relay_watch_from_one_member(
+                    &spec,
+                    watch_id,
+                    position,
+                    &progress_requested,
+                    &mut failures,
+                )
                 .await;
             let status = match end_reason {
                 WatchEndReason::Unwanted => return,
@@ -143,13 +150,13 @@ impl SharedUpstreamWatches {
             {
                 return;
             }
-            failures.back_off().await;
+            failures.sleep_and_double_retry_delay().await;
         }
     }
 
     /// Returns the position of the upstream watch `id` and its signal for progress requests, or
     /// `None` if the watch has been removed.
-    fn find_watch_state(
+    fn find_position_and_progress_signal(
         &self,
         spec: &UpstreamWatchSpec,
         id: u64,
@@ -160,7 +167,7 @@ impl SharedUpstreamWatches {
         Some((position, Arc::clone(&watch.progress_requested)))
     }
 
-    async fn watch_one_member(
+    async fn relay_watch_from_one_member(
         &self,
         spec: &UpstreamWatchSpec,
         watch_id: u64,
@@ -179,7 +186,7 @@ impl SharedUpstreamWatches {
             members.mark_unreachable(&member);
             WatchEndReason::Lost(status)
         };
-        let stream = match open_watch_at_position(&member, spec, position).await {
+        let stream = match open_watch_from_next_revision(&member, spec, position).await {
             Ok(stream) => stream,
             Err(status) => return blame_member(status),
         };
@@ -219,9 +226,12 @@ impl SharedUpstreamWatches {
             if !response.created && self.broadcast_response(spec, watch_id, response).is_break() {
                 return Ok(WatchEndReason::Unwanted);
             }
-            response =
-                receive_response(&mut stream.responses, &stream.requests, progress_requested)
-                    .await?;
+            response = relay_progress_requests_until_response(
+                &mut stream.responses,
+                &stream.requests,
+                progress_requested,
+            )
+            .await?;
         }
     }
 
@@ -239,7 +249,12 @@ impl SharedUpstreamWatches {
             let position =
                 WatchPosition { next_revision: revision + 1, is_live: revision == header.revision };
             let update = UpstreamWatchUpdate::Events(Arc::new(response));
-            return self.broadcast_and_advance(spec, watch_id, &update, Some(position));
+            return self.broadcast_update_and_advance_revision(
+                spec,
+                watch_id,
+                &update,
+                Some(position),
+            );
         }
 
         // etcd marks the answer to a progress request with a negative watch id.
@@ -254,7 +269,7 @@ impl SharedUpstreamWatches {
         // header's revision has been sent.
         let position = WatchPosition { next_revision: header.revision + 1, is_live: true };
         let update = UpstreamWatchUpdate::PeriodicProgress(header);
-        self.broadcast_and_advance(spec, watch_id, &update, Some(position))
+        self.broadcast_update_and_advance_revision(spec, watch_id, &update, Some(position))
     }
 
     /// Sends an `update` that does not move the watch. `Break` means that the watch has ended.
@@ -265,13 +280,13 @@ impl SharedUpstreamWatches {
         update: &UpstreamWatchUpdate,
     ) -> ControlFlow<()> {
         let new_position = None;
-        self.broadcast_and_advance(spec, watch_id, update, new_position)
+        self.broadcast_update_and_advance_revision(spec, watch_id, update, new_position)
     }
 
     /// Sends `update` to the subscribers of the upstream watch `id`, and moves the watch to any
     /// `new_position`. `Break` means that the watch has ended: it was refused, has no subscribers,
     /// or was merged into another watch that has reached the same revision.
-    fn broadcast_and_advance(
+    fn broadcast_update_and_advance_revision(
         &self,
         spec: &UpstreamWatchSpec,
         id: u64,
@@ -291,7 +306,7 @@ impl SharedUpstreamWatches {
         watch.send_to_subscribers(update);
 
         if let Some(position) = new_position {
-            watch.advance_to(position);
+            watch.advance_watch_revision_to(position);
             // Two watches that have reached the same revision would deliver the same events from
             // now on.
             let twin = watches.iter_mut().find(|other| other.next_revision == watch.next_revision);
@@ -413,7 +428,7 @@ impl UpstreamWatch {
 
     /// Moves the watch forward to `position`. The revision does not go back, and a live watch stays
     /// live.
-    fn advance_to(&mut self, position: WatchPosition) {
+    fn advance_watch_revision_to(&mut self, position: WatchPosition) {
         self.next_revision = self.next_revision.max(position.next_revision);
         if position.is_live {
             self.is_live = true;
@@ -492,7 +507,7 @@ impl ConsecutiveFailures {
         self.since.get_or_insert_with(Instant::now).elapsed()
     }
 
-    async fn back_off(&mut self) {
+    async fn sleep_and_double_retry_delay(&mut self) {
         sleep(self.delay).await;
         self.delay = (self.delay * 2).min(MAX_RECONNECT_DELAY);
     }
@@ -529,7 +544,7 @@ struct OpenWatchStream {
     requests: mpsc::Sender<pb::WatchRequest>,
 }
 
-async fn open_watch_at_position(
+async fn open_watch_from_next_revision(
     member: &UpstreamMember,
     spec: &UpstreamWatchSpec,
     position: WatchPosition,
@@ -557,7 +572,7 @@ async fn open_watch_with_timeout(
 }
 
 /// Waits for the member's next response, and meanwhile passes progress requests on to the member.
-async fn receive_response(
+async fn relay_progress_requests_until_response(
     responses: &mut Streaming<pb::WatchResponse>,
     requests: &mpsc::Sender<pb::WatchRequest>,
     progress_requested: &Notify,

@@ -119,7 +119,7 @@ impl ProgressRound {
     /// Records that watch `id` reported its progress, or ended if `header` is `None`. Once every
     /// watch has done so, returns a progress response with the lowest reported revision, if any
     /// watch reported one.
-    fn record_watch_progress(
+    fn collect_progress_into_shared_reply(
         &mut self,
         id: i64,
         header: Option<pb::ResponseHeader>,
@@ -168,12 +168,12 @@ impl ClientWatchStream {
     /// Handles the client's requests until it disconnects. Its watches keep running after it closes
     /// the request stream.
     async fn serve_requests(mut self, mut requests: Streaming<pb::WatchRequest>) {
-        if let Err(status) = self.handle_events(&mut requests).await {
+        if let Err(status) = self.run_client_watch_stream_loop(&mut requests).await {
             let _ = self.responses.send(vec![Err(status)]).await;
         }
     }
 
-    async fn handle_events(
+    async fn run_client_watch_stream_loop(
         &mut self,
         requests: &mut Streaming<pb::WatchRequest>,
     ) -> Result<(), Status> {
@@ -257,7 +257,8 @@ impl ClientWatchStream {
     /// answer now.
     async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
-        let response = lock_ignoring_poison(&self.progress_round).record_watch_progress(id, None);
+        let response =
+            lock_ignoring_poison(&self.progress_round).collect_progress_into_shared_reply(id, None);
         if let Some(response) = response {
             self.send_response(response).await;
         }
@@ -303,7 +304,7 @@ impl ClientWatchStream {
             auth: self.auth.clone(),
         };
 
-        let header = match self.check_permission(&spec).await? {
+        let header = match self.probe_read_permission_at_member(&spec).await? {
             PermissionCheck::Allowed(header) => header,
             PermissionCheck::Rejected(status) => {
                 // etcd sends the status in Go's text format here.
@@ -394,7 +395,10 @@ impl ClientWatchStream {
 
     /// Checks that the client may watch the range, by reading it with the client's credentials.
     /// Fails if the cluster has no leader and the client requires one.
-    async fn check_permission(&self, spec: &UpstreamWatchSpec) -> Result<PermissionCheck, Status> {
+    async fn probe_read_permission_at_member(
+        &self,
+        spec: &UpstreamWatchSpec,
+    ) -> Result<PermissionCheck, Status> {
         // A watch with an empty key starts at the lowest key.
         let key = if spec.key.is_empty() { vec![0] } else { spec.key.clone() };
         // An anonymous client may read either all keys or none, so reading one key is enough.
@@ -460,7 +464,7 @@ impl ClientWatcher {
         let mut subscription = self.subscribe_upstream();
         loop {
             match self.next_update(&mut subscription).await {
-                Some(update) if !self.is_compaction_of_older_revision(&update) => {
+                Some(update) if !self.is_canceled_for_other_clients_revision(&update) => {
                     if self.send_update(update).await.is_break() {
                         return self.id;
                     }
@@ -501,7 +505,7 @@ impl ClientWatcher {
 
     /// Returns whether `update` cancels the shared watch only because another client's start
     /// revision has been compacted, while this client's revision still exists.
-    fn is_compaction_of_older_revision(&self, update: &UpstreamWatchUpdate) -> bool {
+    fn is_canceled_for_other_clients_revision(&self, update: &UpstreamWatchUpdate) -> bool {
         let UpstreamWatchUpdate::Refused(response) = update else {
             return false;
         };
@@ -514,7 +518,7 @@ impl ClientWatcher {
     /// Sends the client whatever `update` means for it. `Break` means that the watch has ended.
     async fn send_update(&mut self, update: UpstreamWatchUpdate) -> ControlFlow<()> {
         let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
-        let responses = self.advance_and_build_responses(update);
+        let responses = self.consume_update_into_client_responses(update);
         let is_disconnected =
             !responses.is_empty() && self.responses.send(responses).await.is_err();
 
@@ -525,10 +529,13 @@ impl ClientWatcher {
         }
     }
 
-    fn advance_and_build_responses(&mut self, update: UpstreamWatchUpdate) -> Vec<WatchResult> {
+    fn consume_update_into_client_responses(
+        &mut self,
+        update: UpstreamWatchUpdate,
+    ) -> Vec<WatchResult> {
         match update {
             UpstreamWatchUpdate::Events(upstream_response) => {
-                let fragments = self.take_unsent_events(&upstream_response);
+                let fragments = self.consume_unsent_events_into_responses(&upstream_response);
                 fragments.into_iter().map(Ok).collect()
             }
             UpstreamWatchUpdate::RequestedProgress(header) => {
@@ -536,11 +543,11 @@ impl ClientWatcher {
                 response.into_iter().map(Ok).collect()
             }
             UpstreamWatchUpdate::PeriodicProgress(header) => {
-                let response = self.record_periodic_progress(header);
+                let response = self.advance_revision_on_progress_notice(header);
                 response.into_iter().map(Ok).collect()
             }
             UpstreamWatchUpdate::Refused(upstream_response) => {
-                vec![self.build_cancellation(&upstream_response)]
+                vec![self.build_watch_canceled_response(&upstream_response)]
             }
             // `Lost` means that no member has responded for a long time. A client that requires a
             // leader gets an error, and any other client keeps waiting.
@@ -555,11 +562,12 @@ impl ClientWatcher {
         header: pb::ResponseHeader,
     ) -> Option<pb::WatchResponse> {
         self.awaits_upstream_progress = false;
-        lock_ignoring_poison(&self.progress_round).record_watch_progress(self.id, Some(header))
+        lock_ignoring_poison(&self.progress_round)
+            .collect_progress_into_shared_reply(self.id, Some(header))
     }
 
     /// Advances past the header's revision. Returns a notification if the client wants one.
-    fn record_periodic_progress(
+    fn advance_revision_on_progress_notice(
         &mut self,
         header: pb::ResponseHeader,
     ) -> Option<pb::WatchResponse> {
@@ -573,7 +581,7 @@ impl ClientWatcher {
         })
     }
 
-    fn build_cancellation(&self, upstream: &pb::WatchResponse) -> WatchResult {
+    fn build_watch_canceled_response(&self, upstream: &pb::WatchResponse) -> WatchResult {
         // `Unavailable` makes the client open the watch again, with a new token.
         if is_canceled_for_auth_token(upstream) {
             return Err(Status::unavailable(upstream.cancel_reason.clone()));
@@ -583,7 +591,10 @@ impl ClientWatcher {
 
     /// Builds responses from those events in `upstream` that this client has not been sent yet.
     /// Advances `next_revision` past these events.
-    fn take_unsent_events(&mut self, upstream: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
+    fn consume_unsent_events_into_responses(
+        &mut self,
+        upstream: &pb::WatchResponse,
+    ) -> Vec<pb::WatchResponse> {
         let revision_of = |event: &netpipe_store::proto::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
         };

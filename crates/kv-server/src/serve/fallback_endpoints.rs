@@ -12,10 +12,10 @@ use netpipe_store::local_member;
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
-    node.on_each_membership_change(|| save_endpoints(&node, &socket, &tls)).await;
+    node.on_each_membership_change(|| save_other_members_client_urls(&node, &socket, &tls)).await;
 }
 
-fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
+fn save_other_members_client_urls(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
     let members = node.members();
     // An empty list means that the membership is not known yet, so keep the saved URLs.
     if members.is_empty() {

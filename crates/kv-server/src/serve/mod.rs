@@ -78,11 +78,11 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
     let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
     let mut listeners = bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
     for listener in &mut listeners.peers {
-        listener.set_gate(gate.as_ref());
+        listener.set_gate_unless_client_cert_required(gate.as_ref());
     }
     // A URL with port 0 now has its real port, which the advertised URLs need too.
     config.fill_in_bound_ports();
-    let mut shutdown_signal = install_shutdown_signals()?;
+    let mut shutdown_signal = install_shutdown_signal_handlers()?;
 
     // Starting lasts until the cluster has a quorum, which may be long, so a signal can interrupt
     // it.
@@ -92,14 +92,16 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
         () = &mut shutdown_signal => return Ok(()),
     };
     if let Err(reason) = readiness.result {
-        return report_stop_reason(&config, &reason);
+        return report_stop_as_exit_result(&config, &reason);
     }
 
     // While authentication is enabled, the store's users and roles decide instead.
     let gate_node = node.clone();
-    let gate = gate.map(|gate| gate.open_while(move || gate_node.state_machine().auth().enabled()));
+    let gate = gate.map(|gate| {
+        gate.extend_gate_to_admit_all_while(move || gate_node.state_machine().auth().enabled())
+    });
     for listener in &mut listeners.clients {
-        listener.set_gate(gate.as_ref());
+        listener.set_gate_unless_client_cert_required(gate.as_ref());
     }
 
     let threads = ConnectionThreads::start()?;
@@ -127,7 +129,7 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
         ShutdownCause::ServerCrashed(error) => {
             Err(Error::failed("cannot serve clients").with_cause(error))
         }
-        ShutdownCause::NodeStopped(reason) => report_stop_reason(&config, &reason),
+        ShutdownCause::NodeStopped(reason) => report_stop_as_exit_result(&config, &reason),
     }
 }
 
@@ -137,7 +139,7 @@ async fn start_member(
     peer_listeners: Vec<ConnectionListener>,
 ) -> Result<StartedMember> {
     let node = RaftNode::start(config, connector, peer_listeners).await?;
-    let host_socket = open_host_socket(&node)?;
+    let host_socket = listen_on_local_unix_socket(&node)?;
     let readiness = wait_until_ready(&node).await;
     Ok(StartedMember { node, host_socket, readiness })
 }
@@ -152,7 +154,7 @@ struct Readiness {
 /// Waits until the member is ready. After `STARTUP_QUORUM_TIMEOUT`, reports readiness to systemd
 /// early, unless the member stands in for the etcd program.
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
-    let mut ready = pin!(node.publish_and_wait_ready());
+    let mut ready = pin!(node.publish_member_urls_and_wait_ready());
     if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
         return Readiness { result, notified_systemd: false };
     }
@@ -190,12 +192,13 @@ fn spawn_client_servers(
 
 /// Opens the Unix socket through which netpipe commands on this host reach the member. Returns
 /// `None` if this member has none.
-fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
+fn listen_on_local_unix_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let config = node.config();
 
     // Without `--data-dir`, the member is this host's store, so the socket is required.
     if let Some(state_dir) = &config.local_state_dir {
-        return bind_host_socket(node, host_store_socket_path(state_dir)).map(Some);
+        return bind_socket_and_spawn_endpoints_writer(node, host_store_socket_path(state_dir))
+            .map(Some);
     }
 
     // When the member stands in for the etcd program, it has no netpipe state directory.
@@ -205,10 +208,14 @@ fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
 
     // With `--data-dir`, the socket is optional: the state directory may be missing, or another
     // member may have the socket.
-    Ok(bind_host_socket(node, custom_data_dir_member_socket_path(state_dir)).ok())
+    Ok(bind_socket_and_spawn_endpoints_writer(node, custom_data_dir_member_socket_path(state_dir))
+        .ok())
 }
 
-fn bind_host_socket(node: &RaftNode, path: PathBuf) -> Result<ConnectionListener> {
+fn bind_socket_and_spawn_endpoints_writer(
+    node: &RaftNode,
+    path: PathBuf,
+) -> Result<ConnectionListener> {
     let listener = bind_unix_socket(&path)?;
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(node.clone(), path));
     Ok(listener)
@@ -216,7 +223,7 @@ fn bind_host_socket(node: &RaftNode, path: PathBuf) -> Result<ConnectionListener
 
 /// Returns the exit result of a member that stopped by itself. Removal counts as success, so that
 /// systemd does not restart the member.
-fn report_stop_reason(config: &MemberConfig, reason: &NodeStopReason) -> Result<()> {
+fn report_stop_as_exit_result(config: &MemberConfig, reason: &NodeStopReason) -> Result<()> {
     match reason {
         NodeStopReason::Removed => {
             print_plain_or_etcd_log_line(config, &reason.to_string());
@@ -327,7 +334,7 @@ pub(super) async fn bind_listeners(
         // `listener_tls` is `None` for a URL without TLS. Such a URL has to be on a loopback
         // address, unless `insecure` is set.
         let listener_tls =
-            tls::require_https_cert_or_loopback(flag, url.tls, address, tls.as_ref(), insecure)?;
+            tls::validate_and_select_listener_tls(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
 
         // Clients may resolve `localhost` to `::1`, so bind that too. Failure is fine: the host may
@@ -380,7 +387,7 @@ fn bind_nonlocal_address(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Returns a future that completes on SIGTERM or SIGINT. A second signal then exits the process
 /// immediately.
-pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
+pub(super) fn install_shutdown_signal_handlers() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
     let error_message = || "cannot handle signals".into();
     let mut terminate = signal(SignalKind::terminate()).or_fail_with(error_message)?;
     let mut interrupt = signal(SignalKind::interrupt()).or_fail_with(error_message)?;

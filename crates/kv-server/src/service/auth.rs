@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::{EtcdServices, GrpcResult};
 use crate::auth::{
-    AuthState, Permission, RequestCredentials, generate_token_prefix, no_password_user_error,
+    AuthState, Permission, RequestCredentials, generate_random_token_prefix, no_password_user_error,
 };
 use crate::error::EtcdResult;
 use crate::tls::ConnectionPeer;
@@ -87,7 +87,7 @@ impl EtcdServices {
 
     /// Hashes a password, after checking that the user is an administrator, so that other users
     /// cannot cause bcrypt work.
-    async fn hash_password_for_admin<T>(
+    async fn require_admin_then_hash_password<T>(
         &self,
         request: &Request<T>,
         password: String,
@@ -108,7 +108,7 @@ impl EtcdServices {
 
             // The command is proposed with the server's own identity, because the client has no
             // token yet.
-            let prefix = generate_token_prefix().map_err(EtcdError::from)?;
+            let prefix = generate_random_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
             let change = StateMachineOperation::Auth(AuthCommand::Authenticate { user, prefix });
             let outcome = self.node.propose(RaftCommand::with_internal_identity(change)).await?;
@@ -196,7 +196,7 @@ impl pb::auth_server::Auth for EtcdServices {
         // A user without a password has no hash, and authenticates with a certificate.
         let hash = match message.options {
             Some(options) if options.no_password => None,
-            _ => Some(self.hash_password_for_admin(&request, message.password).await?),
+            _ => Some(self.require_admin_then_hash_password(&request, message.password).await?),
         };
 
         let name = message.name;
@@ -266,7 +266,7 @@ impl pb::auth_server::Auth for EtcdServices {
             // error for a user without a password. If the hash is empty too, no password will match.
             BASE64.decode(message.hashed_password).map_err(|_| no_password_user_error())?
         } else {
-            self.hash_password_for_admin(&request, message.password).await?
+            self.require_admin_then_hash_password(&request, message.password).await?
         };
 
         let name = message.name;

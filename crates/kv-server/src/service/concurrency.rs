@@ -72,16 +72,16 @@ impl Drop for CandidateKeyGuard {
     }
 }
 
-pub fn candidate_key(name: &[u8], lease: LeaseId) -> Vec<u8> {
+pub fn format_lock_or_election_key(name: &[u8], lease: LeaseId) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
 /// Builds a request for the oldest key under `name/`, which is the winner's.
-pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
-    first_key_by_age_request(name, SortOrder::Ascend)
+pub fn build_oldest_key_request(name: &[u8]) -> RangeRequest {
+    build_oldest_or_newest_key_request(name, SortOrder::Ascend)
 }
 
-fn first_key_by_age_request(name: &[u8], order: SortOrder) -> RangeRequest {
+fn build_oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let prefix = [name, b"/"].concat();
     RangeRequest::for_prefix(prefix).sorted_by(SortTarget::Create, order).with_limit(1)
 }
@@ -89,7 +89,7 @@ fn first_key_by_age_request(name: &[u8], order: SortOrder) -> RangeRequest {
 impl EtcdServices {
     /// Identifies the user behind a lock or election request. This runs before every step of the
     /// request, because users and roles may change while a candidate waits.
-    async fn identify_candidate(
+    async fn authenticate_lock_or_election_user(
         &self,
         credentials: &RequestCredentials,
     ) -> Result<UserIdentity, Status> {
@@ -110,7 +110,7 @@ impl EtcdServices {
             let _ = self.renew_lease(credentials, lease).await;
             return Ok(lease);
         }
-        let identity = self.identify_candidate(credentials).await?;
+        let identity = self.authenticate_lock_or_election_user(credentials).await?;
         let any_id = 0;
         let (_, grant) = self
             .grant_lease(identity, DEFAULT_SESSION_TTL_SECS, any_id)
@@ -124,7 +124,7 @@ impl EtcdServices {
         credentials: &RequestCredentials,
         range: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
-        let identity = self.identify_candidate(credentials).await?;
+        let identity = self.authenticate_lock_or_election_user(credentials).await?;
         self.read_range(&identity, range).await.map_err(|error| error_to_unknown_status(&error))
     }
 
@@ -133,7 +133,7 @@ impl EtcdServices {
         credentials: &RequestCredentials,
         txn: Txn,
     ) -> Result<(Revision, TxnResponse), Status> {
-        let identity = self.identify_candidate(credentials).await?;
+        let identity = self.authenticate_lock_or_election_user(credentials).await?;
         self.propose_txn(identity, txn).await.map_err(|status| with_unknown_code(&status))
     }
 
@@ -146,7 +146,7 @@ impl EtcdServices {
     ) -> Result<(), Status> {
         let predecessor_request = RangeRequest {
             max_create_revision: create_revision - 1,
-            ..first_key_by_age_request(name, SortOrder::Descend)
+            ..build_oldest_or_newest_key_request(name, SortOrder::Descend)
         };
 
         // The predecessor may give up while older keys remain, so look again after each deletion.

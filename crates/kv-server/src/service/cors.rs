@@ -31,9 +31,9 @@ impl EtcdServices {
         request: &Request<Body>,
     ) -> ControlFlow<RouterHttpResponse, AllowedCorsOrigin> {
         let config = self.node.config();
-        self.check_host_header(request)?;
-        self.check_gateway_client_cert(request)?;
-        check_browser_write(request, &config.cors_origins)?;
+        self.reject_host_header_not_in_allowlist(request)?;
+        self.reject_gateway_cert_with_common_name(request)?;
+        reject_browser_write_if_cors_off(request, &config.cors_origins)?;
 
         let origin = AllowedCorsOrigin::from_request(request, &config.cors_origins);
         // A browser sends `OPTIONS` first to ask whether the real request is allowed. The headers
@@ -48,7 +48,10 @@ impl EtcdServices {
 
     /// Requires the `Host` header to be on the whitelist, as protection against DNS rebinding. TLS
     /// has its own protection, so this applies only to plain connections.
-    fn check_host_header(&self, request: &Request<Body>) -> ControlFlow<RouterHttpResponse> {
+    fn reject_host_header_not_in_allowlist(
+        &self,
+        request: &Request<Body>,
+    ) -> ControlFlow<RouterHttpResponse> {
         let peer = request.extensions().get::<ConnectionPeer>();
         if peer.is_some_and(|peer| peer.encrypted) {
             return ControlFlow::Continue(());
@@ -65,7 +68,7 @@ impl EtcdServices {
     /// Rejects a JSON gateway request whose client certificate has a common name, if authentication
     /// and `--client-cert-auth` are both on. The client may expect that name to identify it, but
     /// the gateway ignores the name.
-    fn check_gateway_client_cert(
+    fn reject_gateway_cert_with_common_name(
         &self,
         request: &Request<Body>,
     ) -> ControlFlow<RouterHttpResponse> {
@@ -84,7 +87,7 @@ impl EtcdServices {
 
 /// Rejects everything but `GET` from browsers if no origin is allowed. Omitting the CORS headers
 /// would hide the response, but not prevent the write.
-fn check_browser_write(
+fn reject_browser_write_if_cors_off(
     request: &Request<Body>,
     allowed_origins: &[String],
 ) -> ControlFlow<RouterHttpResponse> {

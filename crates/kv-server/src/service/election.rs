@@ -10,7 +10,9 @@ use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
-use super::concurrency::{CandidateKeyGuard, candidate_key, oldest_key_request};
+use super::concurrency::{
+    CandidateKeyGuard, build_oldest_key_request, format_lock_or_election_key,
+};
 use super::watch::WatchResponseStream;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
@@ -31,9 +33,9 @@ impl pb::election_server::Election for EtcdServices {
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = self.renew_or_grant_session_lease(&credentials, lease).await?;
 
-        let key = candidate_key(&name, lease);
+        let key = format_lock_or_election_key(&name, lease);
         let (revision, existing) =
-            self.create_or_get_key(&credentials, &key, &value, lease).await?;
+            self.create_or_get_candidate_key(&credentials, &key, &value, lease).await?;
 
         // The guard deletes the candidate's key if this request is cancelled.
         let create_revision =
@@ -73,7 +75,7 @@ impl pb::election_server::Election for EtcdServices {
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> GrpcResult<pb::LeaderResponse> {
         let credentials = self.extract_credentials(&request);
         let name = request.into_inner().name;
-        let oldest_key = oldest_key_request(&name);
+        let oldest_key = build_oldest_key_request(&name);
         let response = self.read_range_as_user(&credentials, &oldest_key).await?;
 
         let Some(kv) = response.kvs.into_iter().next() else {
@@ -127,15 +129,15 @@ fn missing_leader_field_error() -> Status {
 impl EtcdServices {
     /// Creates a candidate's key. Returns the store's revision, and the existing key if this lease
     /// is already campaigning.
-    async fn create_or_get_key(
+    async fn create_or_get_candidate_key(
         &self,
         credentials: &RequestCredentials,
         key: &[u8],
         value: &[u8],
         lease: i64,
     ) -> Result<(Revision, Option<KeyValue>), Status> {
-        let create_key = Txn::when([Compare::key_missing(key.to_vec())])
-            .then([Op::put_leased(key.to_vec(), value.to_vec(), lease)])
+        let create_key = Txn::when([Compare::key_missing_txn_guard(key.to_vec())])
+            .then([Op::put_op_with_lease(key.to_vec(), value.to_vec(), lease)])
             .otherwise([Op::get(key.to_vec())]);
         let (revision, response) = self.propose_txn_as_user(credentials, create_key).await?;
         let existing = match response.responses.into_iter().next() {
@@ -160,7 +162,7 @@ impl EtcdServices {
         }
 
         let is_same_key = Compare::create_revision_equals(key, create_revision);
-        let put = Txn::when([is_same_key]).then([Op::put_leased(key, value, lease)]);
+        let put = Txn::when([is_same_key]).then([Op::put_op_with_lease(key, value, lease)]);
         let (revision, response) = self.propose_txn_as_user(credentials, put).await?;
         if !response.succeeded {
             return Err(Status::unknown("election: not leader"));
@@ -192,7 +194,7 @@ impl ElectionObserver {
                 return self.find_and_watch_leader().await;
             };
 
-            let response = watch_response_if_active(leader_watch.next().await)?;
+            let response = filter_out_ended_watch_response(leader_watch.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
                     self.leader_watch = None;
@@ -206,7 +208,7 @@ impl ElectionObserver {
     }
 
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
-        let oldest_key = oldest_key_request(&self.name);
+        let oldest_key = build_oldest_key_request(&self.name);
         let response =
             self.services.read_range_as_user(&self.credentials, &oldest_key).await.ok()?;
         let (revision, kv) = match response.kvs.into_iter().next() {
@@ -229,7 +231,7 @@ impl ElectionObserver {
         let mut events =
             WatchResponseStream::watch_prefix(&self.services, prefix, start_revision).ok()?;
         loop {
-            let response = watch_response_if_active(events.next().await)?;
+            let response = filter_out_ended_watch_response(events.next().await)?;
             let put = response.events.into_iter().find(|event| event.r#type() == EventType::Put);
             if let Some(kv) = put.and_then(|event| event.kv) {
                 return Some((kv.mod_revision, kv));
@@ -239,6 +241,8 @@ impl ElectionObserver {
 }
 
 /// Returns a watch's response, or `None` if the watch has ended, failed or been cancelled.
-fn watch_response_if_active(next: Option<Result<WatchResponse, Status>>) -> Option<WatchResponse> {
+fn filter_out_ended_watch_response(
+    next: Option<Result<WatchResponse, Status>>,
+) -> Option<WatchResponse> {
     next?.ok().filter(|response| !response.canceled)
 }

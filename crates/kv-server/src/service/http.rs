@@ -63,7 +63,7 @@ pub async fn handle_monitoring_request(
         "/metrics" => text_response(StatusCode::OK, services.format_metrics()),
         "/livez" => handle_livez_or_readyz(services, &LIVENESS_CHECKS, &query).await,
         "/readyz" => handle_livez_or_readyz(services, &READINESS_CHECKS, &query).await,
-        _ => match find_single_check(path) {
+        _ => match parse_health_check_from_url_path(path) {
             Some(check) => handle_livez_or_readyz(services, &[check], &query).await,
             None => not_found_response(),
         },
@@ -71,7 +71,7 @@ pub async fn handle_monitoring_request(
 }
 
 /// Returns the check that `/livez/NAME` or `/readyz/NAME` selects, if there is such a check.
-fn find_single_check(path: &str) -> Option<HealthCheck> {
+fn parse_health_check_from_url_path(path: &str) -> Option<HealthCheck> {
     let (checks, rest) = match path.strip_prefix("/livez/") {
         Some(rest) => (LIVENESS_CHECKS.as_slice(), rest),
         None => (READINESS_CHECKS.as_slice(), path.strip_prefix("/readyz/")?),
@@ -183,7 +183,7 @@ async fn check_alarms_and_readability(
 
 async fn check_store_readable(services: &EtcdServices, serializable: bool) -> Result<(), String> {
     let machine = services
-        .state_machine_for_read(serializable)
+        .linearize_read_unless_serializable(serializable)
         .await
         .map_err(|error| error.text().to_owned())?;
     machine.with_reader(|reader| Ok(reader.revision())).map(drop).map_err(|error| error.to_string())

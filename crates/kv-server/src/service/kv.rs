@@ -98,7 +98,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
 
         let (revision, response) = if access == TxnAccess::Write {
-            self.check_write_txn(&txn, size, has_put).await?;
+            self.enforce_txn_size_and_quota(&txn, size, has_put).await?;
             self.propose_txn(identity, txn).await?
         } else {
             let serializable = access == TxnAccess::SerializableRead;
@@ -131,7 +131,7 @@ impl pb::kv_server::Kv for EtcdServices {
 impl EtcdServices {
     /// Returns the state machine for a read: at once if `serializable`, and otherwise once it has
     /// all acknowledged changes.
-    pub(super) async fn state_machine_for_read(
+    pub(super) async fn linearize_read_unless_serializable(
         &self,
         serializable: bool,
     ) -> EtcdResult<&StateMachine> {
@@ -150,7 +150,7 @@ impl EtcdServices {
         range: &RangeRequest,
     ) -> EtcdResult<RangeResponse> {
         stats::RANGE_COUNT.add(1);
-        let machine = self.state_machine_for_read(range.serializable).await?;
+        let machine = self.linearize_read_unless_serializable(range.serializable).await?;
         let auth = machine.auth();
         if !auth.enabled() {
             return Ok(machine.read_range(range).await?);
@@ -158,7 +158,7 @@ impl EtcdServices {
 
         let key = &range.key;
         let end = &range.range_end;
-        auth.state().check_range(identity, key, end, PermissionType::Read)?;
+        auth.state().check_key_range_permission(identity, key, end, PermissionType::Read)?;
         let response = machine.read_range(range).await?;
         auth.state().check_auth_revision(identity)?;
         Ok(response)
@@ -199,7 +199,12 @@ impl EtcdServices {
         Err(EtcdError::NoSpace)
     }
 
-    async fn check_write_txn(&self, txn: &Txn, size: usize, has_put: bool) -> EtcdResult {
+    async fn enforce_txn_size_and_quota(
+        &self,
+        txn: &Txn,
+        size: usize,
+        has_put: bool,
+    ) -> EtcdResult {
         self.check_request_size(size)?;
         // A transaction without puts skips the quota, so that keys can still be deleted from a full
         // database.
@@ -240,7 +245,7 @@ impl EtcdServices {
         txn: Txn,
         serializable: bool,
     ) -> Result<(Revision, TxnResponse), Status> {
-        let machine = self.state_machine_for_read(serializable).await?;
+        let machine = self.linearize_read_unless_serializable(serializable).await?;
         let auth = machine.auth();
         if auth.enabled() {
             // A read-only transaction has no puts, so no lease's keys need to be looked up.

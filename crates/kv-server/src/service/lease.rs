@@ -11,7 +11,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::kv::wrong_apply_response_error;
-use super::request_router::too_large_error_to_grpc_go;
+use super::request_router::reword_too_large_error_like_grpc_go;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
 use crate::error::EtcdResult;
@@ -64,7 +64,7 @@ impl pb::lease_server::Lease for EtcdServices {
         let credentials = self.extract_credentials(&request);
         let stream =
             KeepAliveStream { services: self.clone(), credentials, requests: request.into_inner() };
-        let responses = try_unfold(stream, KeepAliveStream::renew_next_lease);
+        let responses = try_unfold(stream, KeepAliveStream::serve_next_keep_alive_request);
         Ok(Response::new(Box::pin(responses)))
     }
 
@@ -125,14 +125,14 @@ struct KeepAliveStream {
 
 impl KeepAliveStream {
     /// Answers the client's next request. Returns `None` once the client has closed the stream.
-    async fn renew_next_lease(
+    async fn serve_next_keep_alive_request(
         mut self,
     ) -> Result<Option<(pb::LeaseKeepAliveResponse, Self)>, Status> {
         let request = self
             .requests
             .message()
             .await
-            .map_err(|status| too_large_error_to_grpc_go(&status).unwrap_or(status))?;
+            .map_err(|status| reword_too_large_error_like_grpc_go(&status).unwrap_or(status))?;
         let Some(request) = request else {
             return Ok(None);
         };

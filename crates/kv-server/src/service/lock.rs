@@ -4,7 +4,8 @@
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{
-    CandidateKeyGuard, candidate_key, error_to_unknown_status, oldest_key_request,
+    CandidateKeyGuard, build_oldest_key_request, error_to_unknown_status,
+    format_lock_or_election_key,
 };
 use super::kv::wrong_apply_response_error;
 use super::{EtcdServices, GrpcResult};
@@ -20,8 +21,8 @@ impl pb::lock_server::Lock for EtcdServices {
         let pb::LockRequest { name, lease } = request.into_inner();
         let lease = self.renew_or_grant_session_lease(&credentials, lease).await?;
 
-        let key = candidate_key(&name, lease);
-        let place = self.join_lock_queue(&credentials, &name, &key, lease).await?;
+        let key = format_lock_or_election_key(&name, lease);
+        let place = self.create_or_get_lock_waiter_key(&credentials, &name, &key, lease).await?;
         let key_guard = CandidateKeyGuard::new(self, key, place.create_revision);
         if place.is_first {
             let header = self.response_header(place.store_revision);
@@ -68,16 +69,16 @@ struct QueuePlace {
 }
 
 impl EtcdServices {
-    async fn join_lock_queue(
+    async fn create_or_get_lock_waiter_key(
         &self,
         credentials: &RequestCredentials,
         name: &[u8],
         key: &[u8],
         lease: LeaseId,
     ) -> Result<QueuePlace, Status> {
-        let get_oldest = || Op::Range(oldest_key_request(name));
-        let create_key = Txn::when([Compare::key_missing(key.to_vec())])
-            .then([Op::put_leased(key.to_vec(), "", lease), get_oldest()])
+        let get_oldest = || Op::Range(build_oldest_key_request(name));
+        let create_key = Txn::when([Compare::key_missing_txn_guard(key.to_vec())])
+            .then([Op::put_op_with_lease(key.to_vec(), "", lease), get_oldest()])
             .otherwise([Op::get(key.to_vec()), get_oldest()]);
         let (store_revision, response) = self.propose_txn_as_user(credentials, create_key).await?;
 

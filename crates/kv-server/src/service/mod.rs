@@ -97,13 +97,13 @@ impl EtcdServices {
         listener: ConnectionListener,
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
-        let listener = listener.with_client_filter(self.known_user_filter());
+        let listener = listener.with_client_filter(self.build_known_users_only_filter());
         self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes).await
     }
 
     /// Returns the filter for `--known-users-only`, if that is set. It disconnects a client whose
     /// certificate names no user, or whose key has been revoked.
-    fn known_user_filter(&self) -> Option<ClientAllowedPredicate> {
+    fn build_known_users_only_filter(&self) -> Option<ClientAllowedPredicate> {
         if !self.node.config().known_users_only {
             return None;
         }

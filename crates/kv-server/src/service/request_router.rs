@@ -123,18 +123,19 @@ impl MemberRequestRouter {
         let is_streaming =
             method_counters.as_ref().is_some_and(|counters| counters.is_server_streaming);
 
-        let response_future: GrpcResponseFuture =
-            if let Err(error) = services.check_leader_and_learner(path, request.headers()) {
-                respond_with_error(error.into())
-            // A stream such as a watch can outlive the leader, so checking once at its start is not
-            // enough.
-            } else if is_streaming && has_require_leader_header(request.headers()) {
-                let call = self.call_grpc_service(request);
-                let services = services.clone();
-                Box::pin(async move { services.end_stream_on_leader_loss(call).await })
-            } else {
-                self.call_grpc_service(request)
-            };
+        let response_future: GrpcResponseFuture = if let Err(error) =
+            services.reject_call_if_leaderless_or_learner(path, request.headers())
+        {
+            respond_with_error(error.into())
+        // A stream such as a watch can outlive the leader, so checking once at its start is not
+        // enough.
+        } else if is_streaming && has_require_leader_header(request.headers()) {
+            let call = self.call_grpc_service(request);
+            let services = services.clone();
+            Box::pin(async move { services.end_stream_on_leader_loss(call).await })
+        } else {
+            self.call_grpc_service(request)
+        };
         StatusCountingGrpcCall::new(response_future, method_counters)
     }
 
@@ -164,7 +165,11 @@ fn respond_with_error(status: Status) -> GrpcResponseFuture {
 impl EtcdServices {
     /// Rejects a call that requires a leader while there is none, and a call that a learner does
     /// not serve (etcd: `newUnaryInterceptor`, `newStreamInterceptor`).
-    fn check_leader_and_learner(&self, path: &str, headers: &http::HeaderMap) -> EtcdResult {
+    fn reject_call_if_leaderless_or_learner(
+        &self,
+        path: &str,
+        headers: &http::HeaderMap,
+    ) -> EtcdResult {
         if has_require_leader_header(headers) && self.node.leader().is_none() {
             return Err(EtcdError::NoLeader);
         }
@@ -247,7 +252,7 @@ impl Future for StatusCountingGrpcCall {
         if response.headers().contains_key(Status::GRPC_STATUS) {
             let status = Status::from_header_map(response.headers());
             code = status.as_ref().map_or(Code::Unknown, Status::code);
-            if let Some(rewritten) = status.as_ref().and_then(too_large_error_to_grpc_go) {
+            if let Some(rewritten) = status.as_ref().and_then(reword_too_large_error_like_grpc_go) {
                 response = rewritten.into_http();
                 code = Code::ResourceExhausted;
             }
@@ -256,8 +261,9 @@ impl Future for StatusCountingGrpcCall {
         // A running stream is counted when its body ends; any other call is counted now.
         match this.method.take() {
             Some(method) if code == Code::Ok && method.is_server_streaming => {
-                response = response
-                    .map(|body| Body::new(GrpcCallCounters::wrap_in_metered_body(body, method)));
+                response = response.map(|body| {
+                    Body::new(GrpcCallCounters::wrap_body_to_count_final_status(body, method))
+                });
             }
             Some(method) => method.record_handled(code),
             None => {}
@@ -276,7 +282,7 @@ impl Drop for StatusCountingGrpcCall {
 
 /// Converts tonic's error for an oversized message to the code and text that grpc-go, and so etcd,
 /// would return. Returns `None` for other errors.
-pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
+pub fn reword_too_large_error_like_grpc_go(status: &Status) -> Option<Status> {
     let text = status.message().strip_prefix("Error, decoded message length too large: found ")?;
     let (size, limit) = text.split_once(" bytes, the limit is: ")?;
     let limit = limit.split(' ').next()?;

@@ -29,7 +29,7 @@ impl EtcdServices {
         response: BoxFuture<RouterHttpResponse, E>,
     ) -> Result<RouterHttpResponse, E> {
         let timeout = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election_timeout;
-        let leader_lost = Box::pin(self.node.wait_until_leaderless(timeout));
+        let leader_lost = Box::pin(self.node.wait_until_leaderless_for_duration(timeout));
         let wrap_body =
             |body| Body::new(RequireLeaderBody { body, leader_lost: Some(leader_lost) });
         Ok(response.await?.map(wrap_body))

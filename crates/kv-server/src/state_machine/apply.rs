@@ -32,7 +32,7 @@ impl AppliedStoreData {
     /// fail.
     pub(super) fn apply(&mut self, index: u64, command: &RaftCommand) -> io::Result<ApplyOutcome> {
         self.check_not_failed()?;
-        let result = match self.try_apply(index, command) {
+        let result = match self.authorize_and_apply_raft_command(index, command) {
             Ok(response) => Ok(response),
             Err(ApplyError::Rejected(error)) => Err(error),
             Err(ApplyError::Storage(error)) => {
@@ -48,7 +48,7 @@ impl AppliedStoreData {
         Ok(ApplyOutcome { revision: self.revision, result })
     }
 
-    fn try_apply(
+    fn authorize_and_apply_raft_command(
         &mut self,
         index: u64,
         command: &RaftCommand,
@@ -72,8 +72,9 @@ impl AppliedStoreData {
                 Ok(ApplyResponse::Done)
             }
             change => {
-                let response = self.apply_kv_change(change).map_err(classify_kv_error)?;
-                self.track_lease_or_compaction(change, &response);
+                let response =
+                    self.apply_kv_change(change).map_err(kv_error_to_rejection_or_storage_error)?;
+                self.update_lease_timers_or_request_sweep(change, &response);
                 Ok(response)
             }
         }
@@ -93,7 +94,8 @@ impl AppliedStoreData {
         };
 
         let auth = self.auth.state();
-        let result = auth.check_change(&command.identity, &command.change, &lease_keys);
+        let result =
+            auth.check_state_change_permission(&command.identity, &command.change, &lease_keys);
         match storage_error.take() {
             Some(error) => Err(ApplyError::Storage(error)),
             None => result.map_err(ApplyError::Rejected),
@@ -142,7 +144,7 @@ impl AppliedStoreData {
 
         let response = apply_txn_compact_or_lease_op(&mut writer, change)?;
         if let ApplyResponse::Txn(txn_response) = &response {
-            stats::count_txn_and_its_ops(&txn_response.responses);
+            stats::increment_txn_and_op_metrics(&txn_response.responses);
         }
 
         let events = writer.take_events();
@@ -160,7 +162,7 @@ impl AppliedStoreData {
         Ok(response)
     }
 
-    fn track_lease_or_compaction(
+    fn update_lease_timers_or_request_sweep(
         &mut self,
         change: &StateMachineOperation,
         response: &ApplyResponse,
@@ -179,7 +181,7 @@ impl AppliedStoreData {
     }
 }
 
-fn classify_kv_error(error: KvError) -> ApplyError {
+fn kv_error_to_rejection_or_storage_error(error: KvError) -> ApplyError {
     match error {
         KvError::Storage(_) => ApplyError::Storage(error),
         _ => ApplyError::Rejected(error.into()),
@@ -195,7 +197,7 @@ fn apply_txn_compact_or_lease_op(
     Ok(match change {
         StateMachineOperation::Txn(txn) => ApplyResponse::Txn(writer.txn(txn)?),
         StateMachineOperation::Compact(revision) => {
-            writer.mark_compacted(*revision)?;
+            writer.set_compacted_revision_without_purging(*revision)?;
             ApplyResponse::Done
         }
         StateMachineOperation::LeaseGrant { id, ttl } => {
@@ -205,7 +207,7 @@ fn apply_txn_compact_or_lease_op(
             writer.lease_revoke(*id)?;
             ApplyResponse::Done
         }
-        // `try_apply` handles these operations, which affect neither keys nor leases.
+        // `authorize_and_apply_raft_command` handles these operations, which affect neither keys nor leases.
         StateMachineOperation::Auth(_)
         | StateMachineOperation::Alarm(_)
         | StateMachineOperation::Downgrade(_) => ApplyResponse::Done,

@@ -68,7 +68,7 @@ impl CheckpointJob {
         };
 
         drop(state);
-        inner.signal_checkpoint_db_released();
+        inner.wake_checkpoint_waiters();
 
         // Drop the old data only after releasing the lock, because freeing a large map is slow.
         drop((self.frozen, self.view, old_data));
@@ -77,7 +77,7 @@ impl CheckpointJob {
 }
 
 impl StateMachineInner {
-    fn signal_checkpoint_db_released(&self) {
+    fn wake_checkpoint_waiters(&self) {
         self.checkpoints.send_modify(|count| *count += 1);
     }
 }
@@ -104,15 +104,16 @@ impl StateMachine {
     /// Waits until the database on disk has everything that was applied before this call.
     pub async fn write_checkpoint(&self) -> io::Result<()> {
         let target = self.inner.lock_state().position.applied;
-        self.checkpoint_until(|state| state.view.position.applied >= target).await
+        self.write_checkpoints_until_condition(|state| state.view.position.applied >= target).await
     }
 
     /// Runs checkpoints until all compacted rows have been deleted from the database.
     pub async fn delete_compacted_rows(&self) -> io::Result<()> {
-        self.checkpoint_until(|state| !state.needs_sweep && !state.sweep_running).await
+        self.write_checkpoints_until_condition(|state| !state.needs_sweep && !state.sweep_running)
+            .await
     }
 
-    async fn checkpoint_until(
+    async fn write_checkpoints_until_condition(
         &self,
         is_done: impl Fn(&AppliedStoreData) -> bool,
     ) -> io::Result<()> {
@@ -171,6 +172,6 @@ impl Drop for CheckpointWriteGuard {
     fn drop(&mut self) {
         let Self(machine) = self;
         machine.inner.lock_state().checkpointing = false;
-        machine.inner.signal_checkpoint_db_released();
+        machine.inner.wake_checkpoint_waiters();
     }
 }

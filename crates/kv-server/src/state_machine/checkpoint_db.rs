@@ -108,7 +108,7 @@ impl CheckpointDb {
         let file = Arc::new(Self::open_and_lock_file(path)?);
         let disk: Arc<dyn StorageFile> = Arc::new(file);
         let add_path = |error| Error::from(error).with_prefix(&path.display().to_string());
-        Self::open_or_create_on_disk(disk, disk_full_flags).map_err(add_path)
+        Self::open_or_create_db_in_open_file(disk, disk_full_flags).map_err(add_path)
     }
 
     /// Opens or creates the file at `path` without looking at its contents. Fails if another
@@ -131,7 +131,7 @@ impl CheckpointDb {
 
     /// Like `open_or_create`, but for a file that is already open. Creates a database if the file
     /// is blank, and refuses a foreign file or another format.
-    pub(super) fn open_or_create_on_disk(
+    pub(super) fn open_or_create_db_in_open_file(
         disk: Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
     ) -> KvResult<Self> {
@@ -161,7 +161,7 @@ impl CheckpointDb {
         checksummed_file::reset_to_blank_header(&*disk)?;
         let database = Self::open_redb(disk, disk_full_flags, limits)?;
         // An empty first commit stores the initial position and a size of 0.
-        database.commit_with_position(&AppliedLogPosition::default(), |_| {
+        database.commit_txn_with_raft_log_position(&AppliedLogPosition::default(), |_| {
             Ok(CommitOutcome::default())
         })?;
         checksummed_file::write_and_sync_magic_header(&*database.disk)?;
@@ -217,7 +217,7 @@ impl CheckpointDb {
         position: &AppliedLogPosition,
     ) -> KvResult<WrittenCheckpoint> {
         let live_bytes_before = self.open_read_view()?.live_bytes;
-        let outcome = self.commit_with_position(position, |txn| {
+        let outcome = self.commit_txn_with_raft_log_position(position, |txn| {
             // Both byte counts are signed differences; the sweep's is zero or negative.
             let write_delta = frozen.write_checkpoint(txn)?;
             let (sweep_delta, has_more) =
@@ -232,15 +232,16 @@ impl CheckpointDb {
     /// Bulk-loads a new, compact database at `path`. `load_batch` fills one commit, and returns the
     /// approximate bytes added and whether more remains. A full disk is an error, unless
     /// `retry_flags` is set, in which case writes wait for space.
-    pub(super) fn bulk_load_file(
+    pub(super) fn bulk_load_new_db_at_path(
         path: &Path,
         retry_flags: Option<&Arc<DiskFullRetryFlags>>,
         position: &AppliedLogPosition,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
-        let no_retries = flags_without_retries();
+        let no_retries = flags_to_fail_when_disk_full();
         let disk_full_flags = retry_flags.unwrap_or(&no_retries);
-        let fill = |disk| Self::bulk_load_disk(&disk, disk_full_flags, position, load_batch);
+        let fill =
+            |disk| Self::bulk_load_db_into_open_file(&disk, disk_full_flags, position, load_batch);
 
         let file = Self::open_and_lock_file(path)?;
         // The outer error is from the background syncing, and the inner one from the load itself.
@@ -254,7 +255,7 @@ impl CheckpointDb {
     /// Each step opens and closes the database, for two reasons. redb trims trailing free pages on
     /// close. And it can skip a full scan for free pages after a crash only if it was once closed
     /// cleanly.
-    fn bulk_load_disk(
+    fn bulk_load_db_into_open_file(
         disk: &Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
         position: &AppliedLogPosition,
@@ -293,7 +294,7 @@ impl CheckpointDb {
     ) -> KvResult<u64> {
         let mut live_bytes = 0;
         loop {
-            let outcome = self.commit_with_position(position, |txn| {
+            let outcome = self.commit_txn_with_raft_log_position(position, |txn| {
                 let (added_bytes, has_more) = load_batch(txn)?;
                 Ok(CommitOutcome { live_bytes: live_bytes + added_bytes, has_more })
             })?;
@@ -309,7 +310,7 @@ impl CheckpointDb {
     ///
     /// The commit uses redb's quick repair mode, which syncs in two phases and avoids a full scan
     /// after a crash.
-    fn commit_with_position(
+    fn commit_txn_with_raft_log_position(
         &self,
         position: &AppliedLogPosition,
         write: impl FnOnce(&WriteTransaction) -> KvResult<CommitOutcome>,
@@ -317,7 +318,7 @@ impl CheckpointDb {
         let mut txn = self.db.begin_write()?;
         txn.set_quick_repair(true);
         let outcome = write(&txn).and_then(|outcome| {
-            put_position_and_live_bytes(&txn, position, outcome.live_bytes)?;
+            write_log_position_and_live_size(&txn, position, outcome.live_bytes)?;
             Ok(outcome)
         });
 
@@ -343,14 +344,14 @@ impl CheckpointDb {
 
 /// Returns flags with which a write fails on a full disk. Writes wait for space unless the member
 /// is shutting down, so these flags say that it is.
-fn flags_without_retries() -> Arc<DiskFullRetryFlags> {
+fn flags_to_fail_when_disk_full() -> Arc<DiskFullRetryFlags> {
     Arc::new(DiskFullRetryFlags {
         shutting_down: AtomicBool::new(true),
         ..DiskFullRetryFlags::default()
     })
 }
 
-fn put_position_and_live_bytes(
+fn write_log_position_and_live_size(
     txn: &WriteTransaction,
     position: &AppliedLogPosition,
     live_bytes: u64,

@@ -97,7 +97,7 @@ impl BlockChecksums {
     }
 
     /// Returns each changed sector of checksums, with the number of the first block that it covers.
-    fn take_dirty_sectors(&mut self) -> Vec<(u64, Vec<u8>)> {
+    fn take_changed_checksum_sectors(&mut self) -> Vec<(u64, Vec<u8>)> {
         let mut sectors = Vec::with_capacity(self.dirty_sectors.len());
         for sector in std::mem::take(&mut self.dirty_sectors) {
             let first_block = sector * CHECKSUMS_PER_SECTOR;
@@ -262,7 +262,7 @@ struct BlockPart {
     buffer_range: Range<usize>,
 }
 
-fn split_range_by_block(offset: u64, len: usize) -> impl Iterator<Item = BlockPart> {
+fn split_byte_range_at_block_bounds(offset: u64, len: usize) -> impl Iterator<Item = BlockPart> {
     let mut consumed = 0;
     std::iter::from_fn(move || {
         if consumed == len {
@@ -282,7 +282,7 @@ fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-fn file_len_for(blocks: u64) -> u64 {
+fn file_len_for_data_blocks(blocks: u64) -> u64 {
     if blocks == 0 {
         HEADER_BLOCKS * BLOCK_BYTES
     } else {
@@ -319,7 +319,7 @@ impl StorageBackend for ChecksummedFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut block_buffer = [0; BLOCK_SIZE];
         for BlockPart { block, offset_in_block, buffer_range } in
-            split_range_by_block(offset, out.len())
+            split_byte_range_at_block_bounds(offset, out.len())
         {
             let out_part = out.get_mut(buffer_range).ok_or_else(unexpected_eof_error)?;
             if out_part.len() == BLOCK_SIZE {
@@ -340,13 +340,13 @@ impl StorageBackend for ChecksummedFile {
             return Err(io::Error::from(io::ErrorKind::InvalidInput).into());
         }
         let blocks = len / BLOCK_BYTES;
-        self.retry_while_disk_full(|| self.disk.set_len(file_len_for(blocks)))?;
+        self.retry_while_disk_full(|| self.disk.set_len(file_len_for_data_blocks(blocks)))?;
         lock_ignoring_poison(&self.checksums).resize(to_usize(blocks));
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        let sectors = lock_ignoring_poison(&self.checksums).take_dirty_sectors();
+        let sectors = lock_ignoring_poison(&self.checksums).take_changed_checksum_sectors();
         for (first_block, bytes) in sectors {
             let group = first_block / BLOCKS_PER_GROUP;
             let index_in_group = first_block % BLOCKS_PER_GROUP;
@@ -358,7 +358,7 @@ impl StorageBackend for ChecksummedFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         for BlockPart { block, offset_in_block, buffer_range } in
-            split_range_by_block(offset, data.len())
+            split_byte_range_at_block_bounds(offset, data.len())
         {
             let data_part = data.get(buffer_range).ok_or_else(unexpected_eof_error)?;
             if data_part.len() == BLOCK_SIZE {

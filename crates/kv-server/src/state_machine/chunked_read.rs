@@ -57,7 +57,7 @@ impl StateMachine {
                 return Ok(scans);
             }
 
-            match self.finish_scans(scans.as_mut(), budget).await {
+            match self.run_range_scans_to_completion(scans.as_mut(), budget).await {
                 Ok(()) => return Ok(scans),
                 Err(KvError::Compacted) => {}
                 Err(error) => return Err(error),
@@ -65,7 +65,11 @@ impl StateMachine {
         }
     }
 
-    async fn finish_scans(&self, scans: &mut [RangeScan<'_>], budget: usize) -> KvResult<()> {
+    async fn run_range_scans_to_completion(
+        &self,
+        scans: &mut [RangeScan<'_>],
+        budget: usize,
+    ) -> KvResult<()> {
         loop {
             tokio::task::yield_now().await;
             let finished = self.with_reader(|reader| read_next_chunk(reader, scans, budget))?;

@@ -217,14 +217,14 @@ fn import_key_history(
     let mut newest_revision = 0;
     // The rows come in the order of their revisions, so the last one is the newest.
     bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
-        newest_revision = import_change(importer, revision_key, value)?;
+        newest_revision = import_key_revision_row(importer, revision_key, value)?;
         Ok(())
     })?;
     Ok(newest_revision)
 }
 
 /// Imports one row of the `key` bucket, and returns its revision.
-fn import_change(
+fn import_key_revision_row(
     importer: &mut HistoryImporter<'_>,
     revision_key: &[u8],
     value: &[u8],

@@ -114,7 +114,7 @@ fn create_state_file(
     file::remove_if_exists(&partial)?;
     let retry_flags = None;
     let has_more = false;
-    CheckpointDb::bulk_load_file(&partial, retry_flags, position, |txn| {
+    CheckpointDb::bulk_load_new_db_at_path(&partial, retry_flags, position, |txn| {
         Ok((fill(txn)?, has_more))
     })?;
 

@@ -30,7 +30,7 @@ impl StateMachine {
         state.lease_ended.notify_waiters();
     }
 
-    pub fn is_primary_lessor(&self) -> bool {
+    pub fn is_running_lease_timers(&self) -> bool {
         self.lock_state().lessor.is_primary()
     }
 
@@ -87,7 +87,8 @@ impl StateMachine {
 
         loop {
             ticker.tick().await;
-            let expired = self.lock_state().lessor.take_expired(Instant::now());
+            let expired =
+                self.lock_state().lessor.reschedule_and_return_expired_leases(Instant::now());
             futures_util::stream::iter(expired)
                 .for_each_concurrent(MAX_PENDING_REVOKES, &revoke)
                 .await;

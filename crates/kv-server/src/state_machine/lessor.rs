@@ -71,13 +71,13 @@ impl ExpiryWindow {
     const LENGTH: Duration = Duration::from_secs(1);
     const TARGET_LEASES: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
 
-    fn starting_at(start: Instant) -> Self {
+    fn new_expiry_window_at(start: Instant) -> Self {
         Self { start, end: start + Self::LENGTH, lease_count: 0 }
     }
 
     /// Counts a lease, and returns how long to postpone it if the window is full. For example, the
     /// 1500th lease with the same deadline is postponed by 2 s, at 750 leases per second.
-    fn add_lease(&mut self, deadline: Instant) -> Option<Duration> {
+    fn count_lease_and_compute_postponement(&mut self, deadline: Instant) -> Option<Duration> {
         self.lease_count += 1;
         if self.lease_count <= Self::TARGET_LEASES {
             return None;
@@ -157,12 +157,12 @@ impl Lessor {
             return;
         };
 
-        let mut window = ExpiryWindow::starting_at(first_deadline);
+        let mut window = ExpiryWindow::new_expiry_window_at(first_deadline);
         for (deadline, id) in sorted {
             if deadline > window.end {
-                window = ExpiryWindow::starting_at(deadline);
+                window = ExpiryWindow::new_expiry_window_at(deadline);
             }
-            if let Some(delay) = window.add_lease(deadline) {
+            if let Some(delay) = window.count_lease_and_compute_postponement(deadline) {
                 self.restart_timer(id, delay + extension, now);
             }
         }
@@ -215,7 +215,7 @@ impl Lessor {
 
     /// Returns the expired leases, up to the rate limit for one check. Each is returned again after
     /// `REVOKE_RETRY_INTERVAL` unless it has been revoked.
-    pub(super) fn take_expired(&mut self, now: Instant) -> Vec<LeaseId> {
+    pub(super) fn reschedule_and_return_expired_leases(&mut self, now: Instant) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         while let Some(&(due, id)) = self.due.first() {
             if due > now || expired.len() >= MAX_REVOKES_PER_CHECK {
@@ -255,12 +255,16 @@ mod tests {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5), (2, 10)], now);
 
-        assert_eq!(lessor.take_expired(now + SECOND * 4), NO_LEASES);
-        assert_eq!(lessor.take_expired(now + SECOND * 5), [1]);
-        assert_eq!(lessor.take_expired(now + SECOND * 6), NO_LEASES);
-        assert_eq!(lessor.take_expired(now + SECOND * 8), [1], "it is still there");
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 4), NO_LEASES);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 5), [1]);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 6), NO_LEASES);
+        assert_eq!(
+            lessor.reschedule_and_return_expired_leases(now + SECOND * 8),
+            [1],
+            "it is still there"
+        );
         lessor.revoke(1);
-        assert_eq!(lessor.take_expired(now + SECOND * 20), [2]);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 20), [2]);
     }
 
     #[test]
@@ -270,7 +274,7 @@ mod tests {
 
         assert_eq!(lessor.renew(1, now + SECOND * 4), KeepAliveOutcome::Renewed(5));
         assert_eq!(lessor.remaining_time(1, now + SECOND * 6), Some(SECOND * 3));
-        assert_eq!(lessor.take_expired(now + SECOND * 8), NO_LEASES);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 8), NO_LEASES);
         assert_eq!(lessor.renew(1, now + SECOND * 9), KeepAliveOutcome::Expired);
         assert_eq!(lessor.renew(7, now), KeepAliveOutcome::Unknown);
     }
@@ -281,7 +285,7 @@ mod tests {
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
 
         lessor.stop_all_timers();
-        assert_eq!(lessor.take_expired(now + SECOND * 100), NO_LEASES);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(now + SECOND * 100), NO_LEASES);
         assert_eq!(lessor.renew(1, now), KeepAliveOutcome::NotLeader);
         assert_eq!(lessor.remaining_time(1, now), None);
 
@@ -289,8 +293,8 @@ mod tests {
         let later = now + SECOND * 100;
         lessor.start_all_timers(SECOND, later);
         assert_eq!(lessor.remaining_time(1, later), Some(SECOND * 6));
-        assert_eq!(lessor.take_expired(later + SECOND * 5), [2]);
-        assert_eq!(lessor.take_expired(later + SECOND * 6), [1]);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(later + SECOND * 5), [2]);
+        assert_eq!(lessor.reschedule_and_return_expired_leases(later + SECOND * 6), [1]);
         assert_eq!(lessor.ids_by_deadline(), [2, 1]);
     }
 
@@ -301,7 +305,10 @@ mod tests {
         lessor.replace_leases((1..=5000).map(|id| (id, 10)), now);
         lessor.start_all_timers(Duration::ZERO, now);
 
-        assert_eq!(lessor.take_expired(now + SECOND * 100).len(), MAX_REVOKES_PER_SECOND / 2);
+        assert_eq!(
+            lessor.reschedule_and_return_expired_leases(now + SECOND * 100).len(),
+            MAX_REVOKES_PER_SECOND / 2
+        );
 
         lessor.start_all_timers(Duration::ZERO, now);
         let count_due_between = |from: u32, to: u32| {

@@ -97,7 +97,7 @@ impl StateMachine {
     fn defragment_blocking(&self, db_guard: CheckpointWriteGuard) -> io::Result<()> {
         let new_view = {
             let old_view = self.lock_state().view.clone();
-            self.rebuild_from_view(&old_view)?
+            self.write_defragmented_db_from_view(&old_view)?
         };
 
         let mut state = self.lock_state();
@@ -114,16 +114,16 @@ impl StateMachine {
 
     /// Writes a new database with the uncompacted rows of `view`, and returns a view of it. A
     /// second thread reads the rows ahead of the writer.
-    fn rebuild_from_view(&self, view: &CheckpointView) -> io::Result<CheckpointView> {
+    fn write_defragmented_db_from_view(&self, view: &CheckpointView) -> io::Result<CheckpointView> {
         std::thread::scope(|scope| {
             let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
             let old_rows = &view.rows;
-            let reader = scope.spawn(move || send_uncompacted_rows(old_rows, &sender));
+            let reader = scope.spawn(move || send_rows_surviving_compaction(old_rows, &sender));
 
             // If the reader fails, yield its error after the last row. Otherwise a failed read
             // would look like a complete copy.
             let received_rows = batches.into_iter().flatten().map(Ok);
-            let reader_error = std::iter::once(reader).filter_map(wait_for_reader_error);
+            let reader_error = std::iter::once(reader).filter_map(join_reader_thread_and_get_error);
             let rows = received_rows.chain(reader_error.map(Err));
 
             let wait_for_space = false;
@@ -133,7 +133,7 @@ impl StateMachine {
     }
 }
 
-fn wait_for_reader_error(reader: ScopedJoinHandle<'_, KvResult<()>>) -> Option<KvError> {
+fn join_reader_thread_and_get_error(reader: ScopedJoinHandle<'_, KvResult<()>>) -> Option<KvError> {
     match reader.join() {
         Ok(result) => result.err(),
         Err(_panic) => Some(KvError::from(io::Error::other("no reader"))),
@@ -141,7 +141,7 @@ fn wait_for_reader_error(reader: ScopedJoinHandle<'_, KvResult<()>>) -> Option<K
 }
 
 /// Sends the uncompacted rows to `sender` in batches. Stops early if the receiver is dropped.
-fn send_uncompacted_rows(
+fn send_rows_surviving_compaction(
     txn: &ReadTransaction,
     sender: &SyncSender<Vec<SnapshotRow>>,
 ) -> KvResult<()> {

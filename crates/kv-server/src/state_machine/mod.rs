@@ -110,7 +110,7 @@ impl Drop for StateMachineInner {
 
 impl StateMachine {
     /// Opens the state in the existing directory `dir`, and creates an empty state if there is
-    /// none. The state is as of [`StateMachine::applied_position`]; later entries must be applied
+    /// none. The state is as of [`StateMachine::applied_log_id_and_membership`]; later entries must be applied
     /// from the log.
     pub fn open(dir: &Path, config: &StateMachineConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
@@ -135,7 +135,7 @@ impl StateMachine {
     /// replaced by a snapshot.
     pub fn open_on_disk(disk: Arc<dyn StorageFile>, config: &StateMachineConfig) -> KvResult<Self> {
         let disk_full_flags = Arc::default();
-        let db = CheckpointDb::open_or_create_on_disk(disk, &disk_full_flags)?;
+        let db = CheckpointDb::open_or_create_db_in_open_file(disk, &disk_full_flags)?;
         let no_dir = None;
         Self::from_checkpoint_db(db, disk_full_flags, no_dir, config)
     }
@@ -192,7 +192,7 @@ impl StateMachine {
         self.lock_state().position.applied.map_or(0, |id| id.index)
     }
 
-    pub fn applied_position(&self) -> AppliedLogPosition {
+    pub fn applied_log_id_and_membership(&self) -> AppliedLogPosition {
         self.lock_state().position.clone()
     }
 

@@ -20,7 +20,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        let AppliedLogPosition { applied, membership } = self.applied_position();
+        let AppliedLogPosition { applied, membership } = self.applied_log_id_and_membership();
         Ok((applied, membership))
     }
 

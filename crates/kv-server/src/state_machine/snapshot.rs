@@ -64,7 +64,10 @@ impl StateMachine {
     /// membership.
     ///
     /// The member in effect installs a snapshot of itself.
-    pub async fn rewrite_applied_position(&self, position: AppliedLogPosition) -> io::Result<()> {
+    pub async fn rebuild_db_with_log_id_and_membership(
+        &self,
+        position: AppliedLogPosition,
+    ) -> io::Result<()> {
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
         self.install_snapshot_data(position, RaftSnapshotHandle::from_view(view)).await
@@ -88,14 +91,14 @@ impl StateMachine {
         let db_guard = self.lock_checkpoint_db().await?;
         let state_machine = self.clone();
         let install = move || {
-            let result = state_machine.replace_state_blocking(&position, data);
+            let result = state_machine.replace_state_from_snapshot_blocking(&position, data);
             drop(db_guard);
             result
         };
         tokio::task::spawn_blocking(install).await?
     }
 
-    fn replace_state_blocking(
+    fn replace_state_from_snapshot_blocking(
         &self,
         position: &AppliedLogPosition,
         data: RaftSnapshotHandle,
@@ -147,7 +150,7 @@ impl StateMachine {
 
         let mut rows = rows.peekable();
         let fill = |txn: &_| import_next_batch(txn, &mut rows);
-        CheckpointDb::bulk_load_file(&temp_file.path, retry_flags, position, fill)
+        CheckpointDb::bulk_load_new_db_at_path(&temp_file.path, retry_flags, position, fill)
             .map_err(io::Error::other)?;
 
         // Check that the new database opens, before it replaces the current one.

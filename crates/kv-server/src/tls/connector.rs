@@ -47,7 +47,7 @@ impl PeerConnector {
     /// first use, and reconnects after failures.
     pub fn lazy_grpc_channel(&self, url: &str) -> Result<Channel> {
         let (tls, authority) = match url.split_once("://") {
-            Some(("https", authority)) => (Some(self.require_tls(url)?), authority),
+            Some(("https", authority)) => (Some(self.tls_config_or_error(url)?), authority),
             Some(("http", authority)) => (None, authority),
             _ => return Err(Error::usage(format!("`{url}` is not a member's URL"))),
         };
@@ -61,11 +61,11 @@ impl PeerConnector {
 
     /// Connects with or without TLS, as the URL's scheme says.
     pub async fn connect_to_url(&self, url: &MemberUrl) -> Result<Box<dyn AsyncByteStream>> {
-        let tls = if url.tls { Some(self.require_tls(&url.to_string())?) } else { None };
+        let tls = if url.tls { Some(self.tls_config_or_error(&url.to_string())?) } else { None };
         Self { tls }.connect(&url.host, url.port).await
     }
 
-    fn require_tls(&self, url: &str) -> Result<Arc<ReloadingTls>> {
+    fn tls_config_or_error(&self, url: &str) -> Result<Arc<ReloadingTls>> {
         self.tls.clone().ok_or_else(|| {
             let message = format!("cannot reach the member at {url}: there is no certificate");
             Error::usage(message).with_hint("pass --peer-cert-file and --peer-key-file")

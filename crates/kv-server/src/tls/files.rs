@@ -144,13 +144,16 @@ impl LoadedTlsCredentials {
         let Ok(certificate) = EndEntityCert::try_from(certificate) else {
             return false;
         };
-        self.crls.iter().any(|crl| is_revoked_by(crl, &certificate))
+        self.crls.iter().any(|crl| is_cert_revoked_by_crl(crl, &certificate))
     }
 }
 
 /// Returns whether `crl` revokes `certificate`. A list that cannot be parsed at all revokes nothing,
 /// but an unreadable entry in the issuer's list counts as a revocation.
-fn is_revoked_by(crl: &CertificateRevocationListDer<'_>, certificate: &EndEntityCert<'_>) -> bool {
+fn is_cert_revoked_by_crl(
+    crl: &CertificateRevocationListDer<'_>,
+    certificate: &EndEntityCert<'_>,
+) -> bool {
     let Ok(crl) = BorrowedCertRevocationList::from_der(crl) else {
         return false;
     };

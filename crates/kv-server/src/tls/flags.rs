@@ -135,7 +135,7 @@ pub fn load_or_create_from_flags(
 /// Returns the TLS configuration for a listener, or `None` for an `http` URL. Fails if an `https`
 /// URL has no certificate, or if an `http` URL is not on a loopback address and `insecure` is not
 /// set.
-pub fn require_https_cert_or_loopback(
+pub fn validate_and_select_listener_tls(
     flag: &str,
     https: bool,
     address: SocketAddr,

@@ -22,7 +22,10 @@ impl ConnectionGate {
     }
 
     /// Returns a gate that also admits every connection made while `is_open` holds.
-    pub fn open_while(self, is_open: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    pub fn extend_gate_to_admit_all_while(
+        self,
+        is_open: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
         Self::new(move |stream| {
             if is_open() {
                 return Ok(());

@@ -88,7 +88,7 @@ impl AuthorityRewriter {
 
             // Nothing is held back, which is the usual case, so no copy is needed.
             if self.buffer.is_empty() {
-                let is_done = ready!(self.poll_read_unbuffered(stream.as_mut(), cx, buf))?;
+                let is_done = ready!(self.poll_read_into_caller_buffer(stream.as_mut(), cx, buf))?;
                 if is_done {
                     return Poll::Ready(Ok(()));
                 }
@@ -109,7 +109,7 @@ impl AuthorityRewriter {
 
     /// Reads directly into the caller's buffer, and holds back any incomplete frame at its end.
     /// Returns whether the caller's read is done: it has got some bytes, or the stream has ended.
-    fn poll_read_unbuffered(
+    fn poll_read_into_caller_buffer(
         &mut self,
         stream: Pin<&mut (impl AsyncRead + ?Sized)>,
         cx: &mut Context<'_>,
@@ -157,7 +157,7 @@ impl FrameScanState {
 
         match self {
             Self::Unknown => 0,
-            Self::Frames(remaining) => rewrite_frames(bytes, remaining),
+            Self::Frames(remaining) => rewrite_url_authority_in_next_frames(bytes, remaining),
             Self::PassThrough => bytes.len(),
         }
     }
@@ -179,12 +179,12 @@ impl FrameScanState {
 /// follow.
 ///
 /// Updates `unseen_frame_bytes` for the next call, and returns how many bytes can be passed on.
-fn rewrite_frames(bytes: &mut [u8], unseen_frame_bytes: &mut usize) -> usize {
+fn rewrite_url_authority_in_next_frames(bytes: &mut [u8], unseen_frame_bytes: &mut usize) -> usize {
     let mut frame_start = *unseen_frame_bytes;
     while frame_start <= bytes.len() {
         // The frame's header, or the payload of a `HEADERS` frame, is incomplete. The caller
         // presents those bytes again, so the next scan starts at a frame boundary.
-        let Some(frame_len) = rewrite_frame(&mut bytes[frame_start..]) else {
+        let Some(frame_len) = rewrite_url_authority_in_one_frame(&mut bytes[frame_start..]) else {
             *unseen_frame_bytes = 0;
             return frame_start;
         };
@@ -198,7 +198,7 @@ fn rewrite_frames(bytes: &mut [u8], unseen_frame_bytes: &mut usize) -> usize {
 
 /// Overwrites any `:authority` that is a URL in the frame at the start of `bytes`. Returns the
 /// frame's total length, or `None` if more bytes are needed to scan the frame.
-fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
+fn rewrite_url_authority_in_one_frame(bytes: &mut [u8]) -> Option<usize> {
     // The header starts with the payload's length in three bytes.
     let [high, middle, low, frame_type, flags, ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
     let payload_len = u32::from_be_bytes([0, high, middle, low]) as usize;

@@ -87,14 +87,14 @@ impl ConnectionListener {
     }
 
     /// Makes TCP connections pass `gate`, unless the listener requires a client certificate.
-    pub fn set_gate(&mut self, gate: Option<&ConnectionGate>) {
+    pub fn set_gate_unless_client_cert_required(&mut self, gate: Option<&ConnectionGate>) {
         let tls = self.tls.as_ref();
         let requires_certificate = tls.is_some_and(|tls| tls.files.trusted_ca.is_some());
         self.gate = gate.filter(|_| !requires_certificate).cloned();
     }
 
     /// Returns whether other hosts can connect, only to be refused by the gate.
-    pub fn refuses_other_hosts(&self) -> bool {
+    pub fn is_gated_on_non_loopback_address(&self) -> bool {
         let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
         self.gate.is_some() && self.local_addr().is_ok_and(is_exposed)
     }
@@ -139,9 +139,9 @@ impl ConnectionListener {
 
     async fn run_accept_loop(self, queues: Vec<RuntimeAcceptQueue>) {
         // The runtime for the next connection is chosen before that connection arrives.
-        while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
+        while let Some(queue) = RuntimeAcceptQueue::queue_with_fewest_connections(&queues) {
             let accepted = tokio::select! {
-                accepted = self.accept_admitted() => accepted,
+                accepted = self.accept_next_socket_passing_gate() => accepted,
                 () = queue.sender.closed() => return,
             };
             let socket = match accepted {
@@ -163,8 +163,12 @@ impl ConnectionListener {
             let sender = queue.sender.clone();
             // This call just builds the future. The future runs on the chosen runtime, so that the
             // socket is registered there.
-            let handshake =
-                establish_connection(socket, self.tls.clone(), self.client_filter.clone(), permit);
+            let handshake = handshake_accepted_connection(
+                socket,
+                self.tls.clone(),
+                self.client_filter.clone(),
+                permit,
+            );
             queue.runtime.spawn(async move {
                 if let Some(connection) = handshake.await {
                     drop(sender.send(Ok(connection)).await);
@@ -178,7 +182,7 @@ impl ConnectionListener {
     pub async fn accept_one(
         &self,
     ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
-        let socket = self.accept_admitted().await.ok()?;
+        let socket = self.accept_next_socket_passing_gate().await.ok()?;
         let tls = self.tls.clone();
         let client_filter = None;
         let uncounted_permit = ConnectionPermit {
@@ -186,10 +190,10 @@ impl ConnectionListener {
             _runtime_load: Arc::default(),
             is_client: false,
         };
-        Some(establish_connection(socket, tls, client_filter, uncounted_permit))
+        Some(handshake_accepted_connection(socket, tls, client_filter, uncounted_permit))
     }
 
-    async fn accept_admitted(&self) -> io::Result<AcceptedSocket> {
+    async fn accept_next_socket_passing_gate(&self) -> io::Result<AcceptedSocket> {
         loop {
             match (self.socket.accept().await?, &self.gate) {
                 (AcceptedSocket::Tcp(stream), Some(gate)) if !gate.admits(&stream) => {}
@@ -237,7 +241,7 @@ impl ListenSocket {
 
 pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
-async fn establish_connection(
+async fn handshake_accepted_connection(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
     client_filter: Option<ClientAllowedPredicate>,
@@ -245,9 +249,9 @@ async fn establish_connection(
 ) -> Option<IncomingConnection> {
     // Read the TLS reload counter before the handshake, so that a reload during the handshake makes
     // the client's certificate be checked again.
-    let tls_generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
-    let transport = match open_transport(socket, tls.as_deref()).await {
-        // `None` is a failed handshake, which `open_transport` has logged already.
+    let tls_generation = tls.as_ref().map(|tls| tls.reload_if_due_and_get_reload_count());
+    let transport = match wrap_socket_in_tls_if_configured(socket, tls.as_deref()).await {
+        // `None` is a failed handshake, which `wrap_socket_in_tls_if_configured` has logged already.
         Ok(transport) => transport?,
         Err(error) => {
             tracing::warn!("cannot serve a connection: {error}");
@@ -255,13 +259,17 @@ async fn establish_connection(
         }
     };
 
-    let remote_info = transport.to_connection_peer();
+    let remote_info = transport.extract_peer_address_and_cert_name();
     // The TLS files or the allowed users may change while the connection is open. The revalidator
     // notices that at the next read or write.
     let revalidator = match tls.zip(tls_generation) {
-        Some((tls, tls_generation)) => {
-            build_revalidator(&transport, &remote_info, tls, tls_generation, client_filter)
-        }
+        Some((tls, tls_generation)) => build_client_cert_revalidator(
+            &transport,
+            &remote_info,
+            tls,
+            tls_generation,
+            client_filter,
+        ),
         None => None,
     };
 
@@ -276,7 +284,7 @@ async fn establish_connection(
 
 /// Keeps the client's certificate, so that it can be checked again later. Returns `None` if the
 /// client has none.
-fn build_revalidator(
+fn build_client_cert_revalidator(
     transport: &TransportStream,
     remote_info: &ConnectionPeer,
     tls: Arc<ReloadingTls>,
@@ -299,7 +307,7 @@ fn build_revalidator(
 
 /// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set
 /// and the socket is TCP. A failed handshake is logged, and gives `None`.
-async fn open_transport(
+async fn wrap_socket_in_tls_if_configured(
     socket: AcceptedSocket,
     tls: Option<&ReloadingTls>,
 ) -> io::Result<Option<TransportStream>> {
@@ -473,7 +481,7 @@ impl RuntimeAcceptQueue {
 
     /// Returns the queue with the fewest connections. All queues but the first are counted as
     /// having `MAIN_RUNTIME_EXTRA_CONNECTIONS` more than they do.
-    fn least_loaded(queues: &[Self]) -> Option<&Self> {
+    fn queue_with_fewest_connections(queues: &[Self]) -> Option<&Self> {
         let load = |(index, queue): &(usize, &Self)| {
             let handicap = if *index == 0 { 0 } else { MAIN_RUNTIME_EXTRA_CONNECTIONS };
             Arc::strong_count(&queue.open_connections) + handicap
@@ -499,7 +507,7 @@ pub struct ConnectionPeer {
 }
 
 impl TransportStream {
-    fn to_connection_peer(&self) -> ConnectionPeer {
+    fn extract_peer_address_and_cert_name(&self) -> ConnectionPeer {
         match self {
             TransportStream::Local(_) => ConnectionPeer::default(),
             TransportStream::Plain(stream) => {

@@ -31,7 +31,7 @@ pub use connector::{AsyncByteStream, PeerConnector};
 use files::{RustlsConfigs, TlsFileChangeStamps};
 pub use flags::{
     TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext,
-    require_https_cert_or_loopback,
+    validate_and_select_listener_tls,
 };
 pub use gate::ConnectionGate;
 use handshake_log::HandshakeFailureLog;
@@ -109,11 +109,11 @@ impl ReloadingTls {
     }
 
     pub fn reload_and_get_server_config(&self) -> Arc<rustls::ServerConfig> {
-        Arc::clone(&self.reload_and_lock().configs.server)
+        Arc::clone(&self.reload_changed_files_and_lock_config().configs.server)
     }
 
     pub fn reload_and_get_client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
-        let config = self.reload_and_lock().configs.client.clone();
+        let config = self.reload_changed_files_and_lock_config().configs.client.clone();
         config.ok_or_else(|| {
             Error::usage("there is no CA to check the other members against")
                 .with_hint("pass --peer-trusted-ca-file")
@@ -127,9 +127,9 @@ impl ReloadingTls {
     /// Reloads the TLS files if they have changed, and returns `generation`. The files are checked
     /// at most once per `RELOAD_CHECK_INTERVAL_MILLIS`, so this is cheap enough to call on every
     /// read and write.
-    fn refresh_and_get_generation(&self) -> u64 {
+    fn reload_if_due_and_get_reload_count(&self) -> u64 {
         let period = self.created_at.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
-        if self.claim_check_period(period) {
+        if self.try_claim_periodic_reload_check(period) {
             self.reload_if_changed(&mut lock_ignoring_poison(&self.current));
         }
         self.generation.load(Ordering::Acquire)
@@ -137,7 +137,7 @@ impl ReloadingTls {
 
     /// Returns whether the caller should check the TLS files for changes. True only for the first
     /// caller in the time interval numbered `period`.
-    fn claim_check_period(&self, period: u64) -> bool {
+    fn try_claim_periodic_reload_check(&self, period: u64) -> bool {
         // Try a plain load first, which is cheaper than an atomic write.
         if self.last_checked_period.load(Ordering::Relaxed) >= period {
             return false;
@@ -149,7 +149,8 @@ impl ReloadingTls {
     /// Returns whether the currently loaded CAs and revocation lists accept a client with the
     /// certificate chain `chain`, as of `time`.
     fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
-        let verifier = Arc::clone(&self.reload_and_lock().configs.client_verifier);
+        let verifier =
+            Arc::clone(&self.reload_changed_files_and_lock_config().configs.client_verifier);
         let Some((end_entity, intermediates)) = chain.split_first() else {
             return false;
         };
@@ -161,7 +162,7 @@ impl ReloadingTls {
         error
     }
 
-    fn reload_and_lock(&self) -> MutexGuard<'_, LoadedTlsState> {
+    fn reload_changed_files_and_lock_config(&self) -> MutexGuard<'_, LoadedTlsState> {
         let mut current = lock_ignoring_poison(&self.current);
         self.reload_if_changed(&mut current);
         current

@@ -40,7 +40,7 @@ pub(super) struct FilteredClient {
 }
 
 impl FilteredClient {
-    fn is_allowed(&self) -> bool {
+    fn passes_client_cert_filter(&self) -> bool {
         let ClientAllowedPredicate(predicate) = &self.filter;
         predicate(&self.identity)
     }
@@ -51,7 +51,7 @@ impl ClientCertRevalidator {
     /// read and write.
     pub(super) fn revalidate(&mut self) -> io::Result<()> {
         let reject = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
-        let generation = self.tls.refresh_and_get_generation();
+        let generation = self.tls.reload_if_due_and_get_reload_count();
         if generation != self.generation {
             if !self.tls.is_client_chain_trusted(&self.chain, self.handshake_time) {
                 return reject("its certificate is no longer trusted");
@@ -60,7 +60,7 @@ impl ClientCertRevalidator {
         }
 
         if let Some(client) = &self.client
-            && !client.is_allowed()
+            && !client.passes_client_cert_filter()
         {
             return reject("its certificate names no user, or is revoked");
         }
@@ -83,14 +83,14 @@ impl ClientCertIdentity {
 /// Returns the SHA-256, in hex, by which netpipe identifies a host's key. For a chain without a
 /// usable key, this is the hash of no bytes.
 fn key_fingerprint(chain: &[CertificateDer<'_>]) -> String {
-    let point = read_public_point(chain).unwrap_or_default();
+    let point = extract_p256_public_key(chain).unwrap_or_default();
     let digest = ring::digest::digest(&ring::digest::SHA256, &point);
     let hex_pairs: Vec<_> = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     hex_pairs.concat()
 }
 
 /// Returns the P-256 public point of the key in the chain's first certificate.
-fn read_public_point(chain: &[CertificateDer<'_>]) -> Option<Vec<u8>> {
+fn extract_p256_public_key(chain: &[CertificateDer<'_>]) -> Option<Vec<u8>> {
     let certificate = EndEntityCert::try_from(chain.first()?).ok()?;
     let info = certificate.subject_public_key_info();
     Some(info.last_chunk::<P256_POINT_BYTES>()?.to_vec())

@@ -104,7 +104,7 @@ fn list_files_matching(pattern: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns whether a stanza line that starts with `option` can move to a bridge unchanged.
-fn is_movable_option(option: &str) -> bool {
+fn can_stanza_option_move_to_bridge(option: &str) -> bool {
     let has_harmless_prefix =
         ["#", "dns-", "allow-"].iter().any(|prefix| option.starts_with(prefix));
     has_harmless_prefix || ADDRESSING_OPTIONS.split(' ').any(|name| name == option)
@@ -121,7 +121,7 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
             ["iface", iface, ref rest @ ..] => {
                 is_in_link_stanza = iface == name;
                 if is_in_link_stanza {
-                    parsed.note_stanza_header(rest);
+                    parsed.record_iface_line_method(rest);
                 }
                 if is_alias_of(iface, name) {
                     parsed.has_other_settings = true;
@@ -129,7 +129,7 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
             }
             ["source", pattern] => parsed.sources.push(pattern.into()),
             ["source-directory", directory] => parsed.sources.push(format!("{directory}/*")),
-            [option, ..] if is_in_link_stanza && !is_movable_option(option) => {
+            [option, ..] if is_in_link_stanza && !can_stanza_option_move_to_bridge(option) => {
                 parsed.has_other_settings = true;
             }
             _ => {}
@@ -146,7 +146,7 @@ fn is_alias_of(iface: &str, name: &str) -> bool {
 impl ParsedLinkConfig {
     /// Takes note of the words after `iface NAME`: a family and a method, optionally followed by a
     /// template.
-    fn note_stanza_header(&mut self, words: &[&str]) {
+    fn record_iface_line_method(&mut self, words: &[&str]) {
         let method = words.get(1);
         if method.is_some_and(|method| *method != "manual") {
             self.gives_addresses = true;

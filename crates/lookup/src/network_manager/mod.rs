@@ -133,7 +133,7 @@ impl LinkManagerConfig {
     /// Returns whether the manager is systemd-networkd and is still configuring the link. networkd
     /// never finishes if an address is removed meanwhile, and systemd-networkd-wait-online then
     /// delays the boot by two minutes.
-    pub fn is_still_configuring(&self) -> bool {
+    pub fn is_networkd_still_configuring_link(&self) -> bool {
         matches!(self, Self::Networkd(network) if network.is_busy)
     }
 
@@ -148,13 +148,15 @@ impl LinkManagerConfig {
 
     /// Returns whether the suggested commands would preserve all settings that the link needs.
     /// Wrong commands take a host off the LAN permanently, so none are suggested when in doubt.
-    fn can_suggest_commands(&self, link: &Link) -> bool {
+    fn can_safely_suggest_reconfiguration(&self, link: &Link) -> bool {
         let netplan_id = self.netplan_id();
         match self {
             Self::Networkd(_) => {
                 netplan_id.is_none_or(|id| is_ethernet(link) && !netplan::uses_802_1x(id))
             }
-            Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain_ethernet(),
+            Self::NetworkManager(profile) => {
+                is_ethernet(link) && profile.is_ethernet_without_802_1x()
+            }
             Self::Ifupdown(stanza) => is_ethernet(link) && stanza.has_only_addressing,
         }
     }
@@ -166,7 +168,7 @@ impl LinkManagerConfig {
         link: &Link,
         bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        if !self.can_suggest_commands(link) {
+        if !self.can_safely_suggest_reconfiguration(link) {
             return Vec::new();
         }
 
@@ -183,7 +185,7 @@ impl LinkManagerConfig {
     /// Returns shell commands that stop the manager from configuring the link. Empty if no safe
     /// commands are known.
     pub fn format_unmanage_commands(&self, link: &Link, nic: &IfName) -> Vec<String> {
-        if !self.can_suggest_commands(link) {
+        if !self.can_safely_suggest_reconfiguration(link) {
             return Vec::new();
         }
 

@@ -103,7 +103,7 @@ impl NetworkdConfig {
         bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         let ProposedManagerBridgeConfig { bridge, nic, mac, .. } = bridge_config;
-        let Some(path_prefix) = path_prefix_sorting_before(&self.path) else {
+        let Some(path_prefix) = choose_file_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
 
@@ -117,9 +117,12 @@ impl NetworkdConfig {
             format_write_file_command(&format!("{path_prefix}-{bridge}.netdev"), netdev_lines),
             format_write_file_command(
                 &format!("{path_prefix}-{nic}.network"),
-                self.port_file_lines(nic, bridge),
+                self.build_bridge_port_network_file_lines(nic, bridge),
             ),
-            format_write_file_command(&bridge_network_file, self.bridge_file_lines(bridge)),
+            format_write_file_command(
+                &bridge_network_file,
+                self.build_bridge_network_file_lines(bridge),
+            ),
         ];
 
         // If the NIC's address is a DHCP lease, the bridge should ask for it with the same client
@@ -132,7 +135,7 @@ impl NetworkdConfig {
     }
 
     /// Returns the bridge's `.network` file: every section of the NIC's file except `[Match]`.
-    fn bridge_file_lines(&self, bridge: &IfName) -> Vec<String> {
+    fn build_bridge_network_file_lines(&self, bridge: &IfName) -> Vec<String> {
         let mut lines = vec!["[Match]".to_owned(), format!("Name={bridge}")];
         let IniFile(entries) = &self.settings;
         for entry in entries.iter().filter(|entry| entry.section != "Match") {
@@ -148,7 +151,7 @@ impl NetworkdConfig {
     }
 
     /// Returns the NIC's new `.network` file, which keeps only its MTU.
-    fn port_file_lines(&self, nic: &IfName, bridge: &IfName) -> Vec<String> {
+    fn build_bridge_port_network_file_lines(&self, nic: &IfName, bridge: &IfName) -> Vec<String> {
         let mut lines = vec!["[Match]".to_owned(), format!("Name={nic}")];
         lines.extend(["[Network]".to_owned(), format!("Bridge={bridge}")]);
         if let Some(mtu) = self.settings.get("Link", "MTUBytes") {
@@ -179,7 +182,7 @@ pub fn format_unmanage_commands<'a>(
     user_file: &Path,
     patterns: impl IntoIterator<Item = &'a str>,
 ) -> Vec<String> {
-    let Some(prefix) = path_prefix_sorting_before(user_file) else {
+    let Some(prefix) = choose_file_prefix_sorting_before(user_file) else {
         return Vec::new();
     };
 
@@ -198,7 +201,7 @@ pub fn format_unmanage_commands<'a>(
 /// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if no
 /// known prefix does. networkd uses the first file that matches a link, so the user's file need not
 /// change.
-fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
+fn choose_file_prefix_sorting_before(user_file: &Path) -> Option<String> {
     // `~` sorts after any usual character of a link's name, so this tests the last possible file
     // name.
     let sorts_first =
@@ -268,7 +271,7 @@ fn find_catch_all_file<'f>(
     // A pattern stands for many names, so try one name that fits it.
     let name = name_pattern.replace('?', "0");
     let (path, settings) =
-        files.iter().find(|(_, settings)| match_section_applies(settings, &name, kind))?;
+        files.iter().find(|(_, settings)| link_satisfies_match_section(settings, &name, kind))?;
 
     // A file that lists this very name was written for the link on purpose.
     let is_named_explicitly = settings
@@ -286,7 +289,7 @@ fn find_catch_all_file<'f>(
 /// - A negated list, such as `Name=!lo docker*`, rejects the values that it matches.
 /// - Of the plain lists, such as `Name=e* n*`, at least one must match.
 /// - If there is no plain list, every value that is not rejected is accepted.
-fn match_key_accepts(settings: &IniFile, match_key: &str, value: &str) -> bool {
+fn value_satisfies_match_key(settings: &IniFile, match_key: &str, value: &str) -> bool {
     let contains_value = |list: &&str| {
         list.trim_start_matches('!')
             .split_whitespace()
@@ -306,7 +309,7 @@ fn match_key_accepts(settings: &IniFile, match_key: &str, value: &str) -> bool {
 
 /// Returns whether a file's `[Match]` section matches a virtual link. A section that is empty, or
 /// has keys other than `Name`, `Kind`, `Driver` and `Type`, counts as not matching.
-fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
+fn link_satisfies_match_section(settings: &IniFile, name: &str, kind: &str) -> bool {
     // networkd's `Type` is the kernel's `DEVTYPE`, or else the link's hardware type.
     let device_type = match kind {
         "veth" | "macvlan" | "ipvlan" | "gretap" | "ip6gretap" => "ether",
@@ -320,15 +323,15 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
     if keys.is_empty() || !keys.into_iter().all(is_known) {
         return false;
     }
-    link_properties.iter().all(|(key, value)| match_key_accepts(settings, key, value))
+    link_properties.iter().all(|(key, value)| value_satisfies_match_key(settings, key, value))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::{Link, LinkManagerConfig, format_commands_for_fixture_br0};
     use super::{
-        IniFile, NetworkdConfig, has_address_config, match_section_applies,
-        path_prefix_sorting_before,
+        IniFile, NetworkdConfig, choose_file_prefix_sorting_before, has_address_config,
+        link_satisfies_match_section,
     };
 
     #[test]
@@ -340,7 +343,7 @@ mod tests {
             ("/run/0-eth0.network", None),
         ] {
             let path = prefix.map(|prefix| format!("/etc/systemd/network/{prefix}"));
-            assert_eq!(path_prefix_sorting_before(user_file.as_ref()), path, "{user_file}");
+            assert_eq!(choose_file_prefix_sorting_before(user_file.as_ref()), path, "{user_file}");
         }
     }
 
@@ -391,7 +394,11 @@ mod tests {
             ("", false),
         ] {
             let settings = IniFile::parse(&format!("[Match]\n{lines}"));
-            assert_eq!(match_section_applies(&settings, "np00", "veth"), expected, "{lines}");
+            assert_eq!(
+                link_satisfies_match_section(&settings, "np00", "veth"),
+                expected,
+                "{lines}"
+            );
         }
     }
 

@@ -36,8 +36,10 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
             LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(unknown_profile))
         }
         None => LinkManagementState::Undecided,
-        Some(profile) if profile.is_external() => LinkManagementState::Undecided,
-        Some(profile) if !profile.configures_addresses() => LinkManagementState::WithoutAddresses,
+        Some(profile) if profile.is_profile_externally_managed() => LinkManagementState::Undecided,
+        Some(profile) if !profile.profile_assigns_ip_addresses() => {
+            LinkManagementState::WithoutAddresses
+        }
         Some(profile) => {
             LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(profile))
         }
@@ -77,23 +79,23 @@ impl NmProfile {
     fn autoconnects(&self, name: &str) -> bool {
         self.connection_setting("interface-name") == Some(name)
             && self.connection_setting("autoconnect") != Some("false")
-            && !self.is_external()
+            && !self.is_profile_externally_managed()
     }
 
     /// Returns whether the profile only mirrors what another program has configured.
-    fn is_external(&self) -> bool {
+    fn is_profile_externally_managed(&self) -> bool {
         self.settings.get(".nmmeta", "external") == Some("true")
     }
 
     /// Returns whether the profile is known to be for Ethernet without 802.1X.
-    pub(super) fn is_plain_ethernet(&self) -> bool {
+    pub(super) fn is_ethernet_without_802_1x(&self) -> bool {
         matches!(self.connection_setting("type"), Some("ethernet" | "802-3-ethernet" | "veth"))
             && self.settings.section_entries("802-1x").next().is_none()
     }
 
     /// Returns whether the profile gives the link IPv4 or IPv6 addresses, and does not make it a
     /// port.
-    fn configures_addresses(&self) -> bool {
+    fn profile_assigns_ip_addresses(&self) -> bool {
         let assigns_addresses = |family| {
             let method = self.settings.get(family, "method");
             !matches!(method, Some("disabled" | "ignore" | "link-local"))
@@ -148,7 +150,7 @@ impl NmProfile {
         let bridge = bridge_config.bridge.as_str();
         let nic = bridge_config.nic.as_str();
         vec![
-            format_device_conf_command(bridge, nic),
+            format_keep_configuration_no_command(bridge, nic),
             "nmcli general reload conf".into(),
             self.format_add_bridge_profile_command(bridge_config),
             self.format_add_port_profile_command(bridge, nic),
@@ -204,7 +206,7 @@ fn format_profile_name(link: &str) -> String {
 
 /// Returns the command that sets `keep-configuration=no` for both links. Without that, NetworkManager
 /// treats a bridge that netpipe's agent restores as externally managed, and gives it no address.
-fn format_device_conf_command(bridge: &str, nic: &str) -> String {
+fn format_keep_configuration_no_command(bridge: &str, nic: &str) -> String {
     let lines = [
         &format!("[device-netpipe-{bridge}]"),
         &format!("match-device=interface-name:{bridge},interface-name:{nic}"),
@@ -233,10 +235,11 @@ mod tests {
 
     #[test]
     fn a_port_gets_no_addresses() {
-        assert!(parse_profile("[ipv4]\nmethod=auto").configures_addresses());
-        assert!(!parse_profile("[connection]\ncontroller=br0").configures_addresses());
+        assert!(parse_profile("[ipv4]\nmethod=auto").profile_assigns_ip_addresses());
+        assert!(!parse_profile("[connection]\ncontroller=br0").profile_assigns_ip_addresses());
         assert!(
-            !parse_profile("[ipv4]\nmethod=disabled\n[ipv6]\nmethod=ignore").configures_addresses()
+            !parse_profile("[ipv4]\nmethod=disabled\n[ipv6]\nmethod=ignore")
+                .profile_assigns_ip_addresses()
         );
     }
 
@@ -254,11 +257,12 @@ mod tests {
 
     #[test]
     fn only_ethernet_without_a_login_is_plain() {
-        assert!(parse_profile("[connection]\ntype=ethernet").is_plain_ethernet());
+        assert!(parse_profile("[connection]\ntype=ethernet").is_ethernet_without_802_1x());
         assert!(
-            !parse_profile("[connection]\ntype=ethernet\n[802-1x]\neap=tls;").is_plain_ethernet()
+            !parse_profile("[connection]\ntype=ethernet\n[802-1x]\neap=tls;")
+                .is_ethernet_without_802_1x()
         );
-        assert!(!parse_profile("[connection]\ntype=bond").is_plain_ethernet());
-        assert!(!NmProfile::default().is_plain_ethernet());
+        assert!(!parse_profile("[connection]\ntype=bond").is_ethernet_without_802_1x());
+        assert!(!NmProfile::default().is_ethernet_without_802_1x());
     }
 }

@@ -87,7 +87,7 @@ impl CollectedDenyLogs {
         let mut flows = self.still_denied_flows();
         // A flow is not drawn if its container is gone, or if `netpipe trace` may have sent all of
         // its packets.
-        flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
+        flows.retain(|flow| flow.owner.is_some() && !flow.has_only_netpipe_trace_packets());
         Ok(tenants.into_iter().map(|tenant| self.build_tenant_graph(tenant, &flows)).collect())
     }
 
@@ -103,7 +103,7 @@ impl CollectedDenyLogs {
         for (name, attachments) in &services {
             let index = builder.add_service_node(name, attachments);
             for source in
-                attachments.iter().flat_map(|attachment| attachment.inbound_source_names())
+                attachments.iter().flat_map(|attachment| attachment.names_usable_in_inbound_lists())
             {
                 nodes_by_source.entry(source).or_default().insert(index);
             }
@@ -142,7 +142,7 @@ struct AccessGraphBuilder {
 }
 
 impl AccessGraphBuilder {
-    fn ensure_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
+    fn get_or_insert_graph_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
         let entry = self.indices.entry((kind, name.to_owned()));
         *entry.or_insert_with(|| {
             self.nodes.push(AccessNode {
@@ -201,7 +201,7 @@ impl AccessGraphBuilder {
     /// Adds the node of a service, and returns its index. If the replicas' access lists differ, the
     /// node shows the first list of each direction.
     fn add_service_node(&mut self, name: &str, attachments: &[&AttachmentAccessProfile]) -> usize {
-        let index = self.ensure_node(AccessNodeKind::Service, name);
+        let index = self.get_or_insert_graph_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
         let replicas = || attachments.iter();
         // A container can have several attachments, so the distinct pairs of host and container are
@@ -224,7 +224,8 @@ impl AccessGraphBuilder {
         attachment: &AttachmentAccessProfile,
         nodes_by_source: &NodesBySource,
     ) {
-        let container_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
+        let container_node =
+            self.get_or_insert_graph_node(AccessNodeKind::Service, &attachment.label);
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for source in &entry.from {
@@ -232,9 +233,10 @@ impl AccessGraphBuilder {
                 // gets a node of its own.
                 let client_nodes = match nodes_by_source.get(source) {
                     Some(service_nodes) => service_nodes.clone(),
-                    None => BTreeSet::from([
-                        self.ensure_node(AccessNodeKind::Client, &source.to_string())
-                    ]),
+                    None => {
+                        BTreeSet::from([self
+                            .get_or_insert_graph_node(AccessNodeKind::Client, &source.to_string())])
+                    }
                 };
                 for from in client_nodes {
                     self.add_or_merge_edge((from, container_node), AccessVerdict::Allowed, &ports);
@@ -243,7 +245,8 @@ impl AccessGraphBuilder {
         }
 
         for entry in attachment.outbound.iter().flat_map(|list| &list.entries) {
-            let to = self.ensure_node(AccessNodeKind::Destination, &entry.to.to_string());
+            let to =
+                self.get_or_insert_graph_node(AccessNodeKind::Destination, &entry.to.to_string());
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             self.add_or_merge_edge((container_node, to), AccessVerdict::Allowed, &ports);
         }
@@ -262,9 +265,10 @@ impl AccessGraphBuilder {
             let has_many_destinations = destinations_by_owner
                 .get(flow.owner_name.as_str())
                 .is_some_and(|names| names.len() > MAX_NAMED_DESTINATIONS);
-            let owner_node = self.ensure_node(AccessNodeKind::Service, &flow.owner_name);
+            let owner_node =
+                self.get_or_insert_graph_node(AccessNodeKind::Service, &flow.owner_name);
             let (peer_kind, peer_name) = peer_node_of_flow(flow, has_many_destinations);
-            let peer_node = self.ensure_node(peer_kind, &peer_name);
+            let peer_node = self.get_or_insert_graph_node(peer_kind, &peer_name);
             // An edge starts at the side that connects.
             let ends = match flow.peer {
                 FlowPeer::Client(_) => (peer_node, owner_node),
@@ -296,12 +300,15 @@ fn peer_node_of_flow(
         // thousands.
         FlowPeer::Client(client) => {
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
-            let source =
-                if is_public { InboundSource::Internet } else { client.preferred_source() };
+            let source = if is_public {
+                InboundSource::Internet
+            } else {
+                client.client_name_or_address_for_new_entry()
+            };
             (AccessNodeKind::Client, source.to_string())
         }
         FlowPeer::Destination(to) if merge_destinations => {
-            (AccessNodeKind::Destination, to.widest_destination().to_string())
+            (AccessNodeKind::Destination, to.covering_keyword_or_address().to_string())
         }
         FlowPeer::Destination(_) => (AccessNodeKind::Destination, flow.peer_name.clone()),
     }

@@ -36,7 +36,7 @@ impl AttributedDeniedFlow<'_> {
         if self.flow.is_watched { AccessVerdict::Watched } else { AccessVerdict::Denied }
     }
 
-    pub fn is_only_trace_probes(&self) -> bool {
+    pub fn has_only_netpipe_trace_packets(&self) -> bool {
         self.probe_packets > 0 && self.flow.packets <= self.probe_packets
     }
 
@@ -79,8 +79,9 @@ impl CollectedDenyLogs {
                     to.and_then(|to| probes.get(&(&flow.tenant, from, to, flow.traffic)));
                 resolved.probe_packets = probe_packets.copied().unwrap_or_default();
 
-                let current_verdict =
-                    resolved.owner.map(|owner| owner.verdict_for(&resolved.peer, flow.traffic));
+                let current_verdict = resolved.owner.map(|owner| {
+                    owner.access_list_verdict_for_traffic(&resolved.peer, flow.traffic)
+                });
                 // A flow whose container is gone has no list to check against, and is kept.
                 if current_verdict != Some(AccessVerdict::Allowed) {
                     still_denied.push(resolved);
@@ -99,13 +100,17 @@ impl CollectedDenyLogs {
     ) -> AttributedDeniedFlow<'s> {
         let attachments = &self.attachments;
         let tenant = &flow.tenant;
-        let name_of = |ip: IpAddr| attachments.name_or_address(tenant, ip);
+        let name_of = |ip: IpAddr| attachments.container_name_or_ip_text(tenant, ip);
         let (peer, peer_name) = match flow.peer.clone() {
-            LoggedPeer::Member(ip) => (attachments.client_by_address(tenant, ip), name_of(ip)),
+            LoggedPeer::Member(ip) => {
+                (attachments.build_inbound_client_from_ip(tenant, ip), name_of(ip))
+            }
             LoggedPeer::Outside(ip, zones) => {
                 let peer = FlowPeer::external_client(ip, &zones);
                 let is_host = match &peer {
-                    FlowPeer::Client(client) => client.preferred_source() == InboundSource::Host,
+                    FlowPeer::Client(client) => {
+                        client.client_name_or_address_for_new_entry() == InboundSource::Host
+                    }
                     FlowPeer::Destination(_) => false,
                 };
                 let name = if is_host { InboundSource::Host.to_string() } else { ip.to_string() };
@@ -113,7 +118,8 @@ impl CollectedDenyLogs {
             }
             LoggedPeer::Destination { address, names, is_nearby } => {
                 let to = OutboundPeer { address, names, is_nearby };
-                let name = to.preferred_destinations().first().map(ToString::to_string);
+                let name =
+                    to.dns_names_or_address_for_new_entries().first().map(ToString::to_string);
                 (FlowPeer::Destination(to), name.unwrap_or_default())
             }
         };

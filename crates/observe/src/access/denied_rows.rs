@@ -96,7 +96,7 @@ impl DeniedTrafficRow {
             self.to_addresses.insert(to);
         }
         self.age = [self.age, flow.flow.age].into_iter().flatten().min();
-        if !flow.is_only_trace_probes() {
+        if !flow.has_only_netpipe_trace_packets() {
             self.only_trace = false;
         }
     }
@@ -120,19 +120,21 @@ impl CollectedDenyLogs {
         }
 
         let collected = Self::from_local_log(ctx, log)?;
-        Ok(collected.aggregate_rows(|flow| {
+        Ok(collected.sum_denied_flows_into_rows(|flow| {
             let is_between_containers = flow.owner.is_some() && flow.client.is_some();
-            is_between_containers && !flow.is_only_trace_probes()
+            is_between_containers && !flow.has_only_netpipe_trace_packets()
         }))
     }
 
     /// Returns the rows of `netpipe denied`, sorted by tenant and access list. With a target,
     /// returns only the rows in which the target is the client or the destination.
     pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedTrafficRow> {
-        self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
+        self.sum_denied_flows_into_rows(|flow| {
+            target.is_none_or(|target| flow.involves_target(target))
+        })
     }
 
-    fn aggregate_rows(
+    fn sum_denied_flows_into_rows(
         &self,
         include: impl Fn(&AttributedDeniedFlow<'_>) -> bool,
     ) -> Vec<DeniedTrafficRow> {

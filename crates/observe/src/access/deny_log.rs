@@ -125,16 +125,17 @@ impl HostDenyLog {
         let lookups = lookup_report::query_client_lookup_reports(&ctx.state_dir);
         for tenant in tenants {
             let entries = access::read_deny_log(ctx, &tenant)?;
-            log.add_router_entries(&tenant, &entries, &lan_addresses, &lookups);
+            log.add_flows_from_router_deny_log(&tenant, &entries, &lan_addresses, &lookups);
         }
-        log.add_refused_lookups(&lookups);
+        log.add_flows_for_refused_dns_lookups(&lookups);
 
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
             // In a fabric, a list on another host may have logged the exited container's traffic.
             // Outside a fabric, the container matters only if this host has access lists for its
             // tenant.
             if let Some(tenant) = &record.tenant
-                && (ctx.fabric_overlay().is_some() || access::router_has_access_table(ctx, tenant)?)
+                && (ctx.local_fabric_overlay_config().is_some()
+                    || access::router_has_access_table(ctx, tenant)?)
             {
                 log.ended.push(record);
             }
@@ -142,14 +143,14 @@ impl HostDenyLog {
         Ok(log)
     }
 
-    fn add_router_entries(
+    fn add_flows_from_router_deny_log(
         &mut self,
         tenant: &TenantName,
         entries: &[DeniedFlowLogEntry],
         lan: &HostLanAddresses,
         lookups: &[ClientLookupReport],
     ) {
-        for container_ip in find_rate_limited_containers(entries) {
+        for container_ip in find_containers_at_log_rate_limit(entries) {
             self.limit_hits.insert((tenant.clone(), Some(container_ip)));
         }
         if is_any_log_set_full(entries) {
@@ -172,7 +173,7 @@ impl HostDenyLog {
     }
 
     /// Adds a flow for each DNS lookup that an outbound access list does not allow.
-    fn add_refused_lookups(&mut self, lookups: &[ClientLookupReport]) {
+    fn add_flows_for_refused_dns_lookups(&mut self, lookups: &[ClientLookupReport]) {
         let mut connected_names = BTreeSet::new();
         for flow in &self.flows {
             for name in flow.destination_names() {
@@ -203,7 +204,7 @@ impl HostDenyLog {
 
         let total = self.flows.len();
         let mut bytes = 0;
-        for flow in order_flows_fairly(std::mem::take(&mut self.flows)) {
+        for flow in interleave_flows_across_access_lists(std::mem::take(&mut self.flows)) {
             // Each flow also needs a comma. A flow that cannot be encoded uses up the whole
             // response.
             bytes += encode(&flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
@@ -220,7 +221,7 @@ impl HostDenyLog {
 /// Orders the flows round-robin, one from each access list, so that a port scan of one container
 /// does not crowd out the other containers. Within a list, flows from clients inside the tenant
 /// come first, and then busier flows come before quieter ones.
-fn order_flows_fairly(mut flows: Vec<LoggedFlow>) -> Vec<LoggedFlow> {
+fn interleave_flows_across_access_lists(mut flows: Vec<LoggedFlow>) -> Vec<LoggedFlow> {
     flows.sort_by_key(|flow| {
         let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
         (is_outside, Reverse(flow.packets))
@@ -253,7 +254,7 @@ struct RateLimitGroup {
 ///
 /// The limit is inferred from the number of entries, so further flows of these containers may be
 /// missing from the log.
-fn find_rate_limited_containers(entries: &[DeniedFlowLogEntry]) -> Vec<IpAddr> {
+fn find_containers_at_log_rate_limit(entries: &[DeniedFlowLogEntry]) -> Vec<IpAddr> {
     let mut group_sizes = BTreeMap::new();
     for entry in entries {
         let group = RateLimitGroup {
@@ -306,9 +307,10 @@ fn log_entry_to_flow(
     let from = entry.from;
     let to = entry.to;
     let (container_ip, peer) = match entry.direction {
-        AccessDirection::In if entry.is_from_outside => {
-            (to, LoggedPeer::Outside(from, ExternalClientZone::all_containing(lan, from)))
-        }
+        AccessDirection::In if entry.is_from_outside => (
+            to,
+            LoggedPeer::Outside(from, ExternalClientZone::zones_containing_client_ip(lan, from)),
+        ),
         AccessDirection::In => (to, LoggedPeer::Member(from)),
         AccessDirection::Out => {
             let names = lookups.and_then(|lookup| lookup.resolved.get(&to));

@@ -49,7 +49,7 @@ pub struct DenyLogGap {
 impl CollectedDenyLogs {
     fn from_local_log(ctx: &Context, log: HostDenyLog) -> Result<Self> {
         Ok(Self {
-            attachments: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
+            attachments: TenantAttachmentIndex::read(ctx)?.with_stopped_container_names(ctx)?,
             logs: [(ctx.host.clone(), log)].into(),
             gaps: Vec::new(),
         })
@@ -63,21 +63,24 @@ impl CollectedDenyLogs {
         if ctx.records.is_offline() {
             let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(ctx)?;
             for host in fabric_hosts.keys().filter(|host| **host != ctx.host) {
-                collected.add_gap(host, "was not queried, because the store does not respond");
+                collected.note_incomplete_host_log(
+                    host,
+                    "was not queried, because the store does not respond",
+                );
             }
         } else {
             collected.fetch_remote_logs(ctx)?;
         }
 
-        collected.add_log_limit_gaps();
-        collected.add_ended_containers();
+        collected.note_hosts_that_hit_log_limits();
+        collected.index_relevant_exited_containers();
         for gap in &collected.gaps {
             ctx.warn(gap.why.clone());
         }
         Ok(collected)
     }
 
-    fn add_gap(&mut self, host: &str, reason: &str) {
+    fn note_incomplete_host_log(&mut self, host: &str, reason: &str) {
         let host = host.to_owned();
         let reason = format!("host `{}` {reason}", escape_and_truncate(&host));
         self.gaps.push(DenyLogGap { host, why: reason });
@@ -88,8 +91,9 @@ impl CollectedDenyLogs {
     /// their own, because their logs record the probes that `netpipe trace` sent.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let tenants = self.attachments.tenants_with_access_lists();
-        let mut queried_hosts =
-            self.other_hosts_where(ctx, |attachment| tenants.contains(&attachment.tenant));
+        let mut queried_hosts = self.other_hosts_with_matching_attachment(ctx, |attachment| {
+            tenants.contains(&attachment.tenant)
+        });
         if queried_hosts.is_empty() {
             return Ok(());
         }
@@ -98,11 +102,13 @@ impl CollectedDenyLogs {
 
         // A failed query is not fatal: its logs are reported as missing below. Only an interrupt
         // makes the command fail.
-        let query_error = self.query_and_store_logs(ctx, &queried_hosts).err();
+        let query_error = self.fetch_deny_logs_from_hosts(ctx, &queried_hosts).err();
         ctx.interrupt.fail_if_interrupted()?;
 
         // A log is reported as missing only if its host has an access list.
-        for host in self.other_hosts_where(ctx, AttachmentAccessProfile::has_access_list) {
+        for host in
+            self.other_hosts_with_matching_attachment(ctx, AttachmentAccessProfile::has_access_list)
+        {
             if self.logs.contains_key(&host) {
                 continue;
             }
@@ -113,12 +119,15 @@ impl CollectedDenyLogs {
             } else {
                 "did not respond in time".to_owned()
             };
-            self.add_gap(&host, &format!("{reason}; run `netpipe denied` on that host"));
+            self.note_incomplete_host_log(
+                &host,
+                &format!("{reason}; run `netpipe denied` on that host"),
+            );
         }
         Ok(())
     }
 
-    fn other_hosts_where(
+    fn other_hosts_with_matching_attachment(
         &self,
         ctx: &Context,
         is_selected: impl Fn(&AttachmentAccessProfile) -> bool,
@@ -131,11 +140,15 @@ impl CollectedDenyLogs {
             .collect()
     }
 
-    fn query_and_store_logs(&mut self, ctx: &Context, hosts: &BTreeSet<String>) -> Result<()> {
+    fn fetch_deny_logs_from_hosts(
+        &mut self,
+        ctx: &Context,
+        hosts: &BTreeSet<String>,
+    ) -> Result<()> {
         let responses =
             ctx.records.publish_query_and_wait(HostQueryKind::Denied, hosts, &ctx.interrupt)?;
         for (host, value) in responses {
-            if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
+            if let Ok(log) = decode(&keys::denied_traffic_response_key(&host), &value) {
                 self.logs.insert(host, log);
             }
         }
@@ -144,7 +157,7 @@ impl CollectedDenyLogs {
 
     /// Adds an exited container to the attachment index if a logged flow has the container's
     /// address, or if `denied --suggest` must repeat the container's Compose labels.
-    fn add_ended_containers(&mut self) {
+    fn index_relevant_exited_containers(&mut self) {
         let flows = self.logs.values().flat_map(|log| &log.flows);
         let mut logged_addresses = BTreeSet::new();
         for flow in flows {
@@ -165,7 +178,7 @@ impl CollectedDenyLogs {
         self.attachments.add_ended_containers(relevant);
     }
 
-    fn add_log_limit_gaps(&mut self) {
+    fn note_hosts_that_hit_log_limits(&mut self) {
         let mut gaps = BTreeSet::new();
         for (host, log) in &self.logs {
             for (tenant, container_ip) in &log.limit_hits {
@@ -179,7 +192,7 @@ impl CollectedDenyLogs {
                     Some(ip) => format!(
                         "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \
                          have missed others: it now adds only one a minute",
-                        self.attachments.name_or_address(tenant, *ip)
+                        self.attachments.container_name_or_ip_text(tenant, *ip)
                     ),
                 };
                 gaps.insert((host.clone(), reason));
@@ -195,7 +208,7 @@ impl CollectedDenyLogs {
         }
 
         for (host, reason) in gaps {
-            self.add_gap(&host, &reason);
+            self.note_incomplete_host_log(&host, &reason);
         }
     }
 

@@ -115,14 +115,14 @@ fn suggest_access_lists_for_service(
     }
 
     let mut notes = format_suggestion_caveats(flows);
-    notes.extend(lists.extend_to_allow(flows));
+    notes.extend(lists.extend_lists_to_allow_logged_flows(flows));
 
     // A host has no labels, so it gets a command instead, which sets only the inbound list.
     let mut command = None;
     if let Some(host_attachment) =
         attachments.iter().find(|attachment| attachment.record.is_host_target())
     {
-        command = format_host_command(host_attachment, lists.inbound.as_ref());
+        command = format_host_inbound_list_command(host_attachment, lists.inbound.as_ref());
         lists.outbound = None;
     }
 
@@ -141,7 +141,7 @@ fn suggest_access_lists_for_service(
 }
 
 /// Returns the command that gives the host's attachment the list `inbound`.
-fn format_host_command(
+fn format_host_inbound_list_command(
     host: &AttachmentAccessProfile,
     inbound: Option<&InboundList>,
 ) -> Option<String> {
@@ -174,7 +174,10 @@ impl ServiceLists {
 
     /// Extends the lists so that they allow the logged flows, except those with a `LeftOutReason`.
     /// Returns a note for each list that does not match those flows exactly.
-    fn extend_to_allow(&mut self, flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> {
+    fn extend_lists_to_allow_logged_flows(
+        &mut self,
+        flows: &[AttributedDeniedFlow<'_>],
+    ) -> Vec<String> {
         let mut clients = Vec::new();
         let mut destinations = Vec::new();
         for denied in flows.iter().filter(|denied| LeftOutReason::of(denied).is_none()) {
@@ -189,18 +192,18 @@ impl ServiceLists {
         if let Some(list) = &mut self.inbound {
             let (extended, precision) = list.extended_to_allow(&clients);
             *list = extended;
-            notes.extend(format_precision_note(AccessDirection::In, precision));
+            notes.extend(format_inexact_suggestion_note(AccessDirection::In, precision));
         }
         if let Some(list) = &mut self.outbound {
             let (extended, precision) = list.extended_to_allow(&destinations);
             *list = extended;
-            notes.extend(format_precision_note(AccessDirection::Out, precision));
+            notes.extend(format_inexact_suggestion_note(AccessDirection::Out, precision));
         }
         notes
     }
 }
 
-fn format_precision_note(
+fn format_inexact_suggestion_note(
     direction: AccessDirection,
     precision: ListExtensionPrecision,
 ) -> Option<String> {
@@ -245,7 +248,7 @@ enum LeftOutReason {
 impl LeftOutReason {
     /// Returns `None` if the suggested lists should allow the flow.
     fn of(denied: &AttributedDeniedFlow<'_>) -> Option<Self> {
-        if denied.is_only_trace_probes() {
+        if denied.has_only_netpipe_trace_packets() {
             Some(Self::TraceProbes)
         } else if denied.flow.is_searched {
             Some(Self::SearchDomain)
@@ -258,7 +261,7 @@ impl LeftOutReason {
         }
     }
 
-    fn note_heading(self) -> &'static str {
+    fn heading_for_left_out_flows(self) -> &'static str {
         match self {
             Self::TraceProbes => "left out, because only `netpipe trace` has sent it:",
             Self::SearchDomain => {
@@ -271,7 +274,7 @@ impl LeftOutReason {
         }
     }
 
-    fn format_flow(self, denied: &AttributedDeniedFlow<'_>) -> String {
+    fn format_left_out_flow(self, denied: &AttributedDeniedFlow<'_>) -> String {
         let traffic = denied.flow.traffic;
         match self {
             // The client's real address is unknown, so just the protocol and port are shown.
@@ -289,9 +292,10 @@ fn format_suggestion_caveats(flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> 
     for denied in flows {
         match LeftOutReason::of(denied) {
             Some(reason) => {
-                let entries =
-                    entries_by_heading.entry(reason.note_heading().to_owned()).or_default();
-                entries.insert(reason.format_flow(denied));
+                let entries = entries_by_heading
+                    .entry(reason.heading_for_left_out_flows().to_owned())
+                    .or_default();
+                entries.insert(reason.format_left_out_flow(denied));
             }
             None => suggested_flows.push(denied),
         }
@@ -310,7 +314,7 @@ fn format_suggestion_caveats(flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> 
         if is_implied && peers_with_ports.contains(&(denied.peer.direction(), &denied.peer_name)) {
             continue;
         }
-        for heading in review_headings_for_flow(denied) {
+        for heading in list_caveat_headings_for_flow(denied) {
             entries_by_heading
                 .entry(heading)
                 .or_default()
@@ -320,7 +324,7 @@ fn format_suggestion_caveats(flows: &[AttributedDeniedFlow<'_>]) -> Vec<String> 
 
     entries_by_heading
         .into_iter()
-        .map(|(heading, entries)| format_note(&heading, entries))
+        .map(|(heading, entries)| format_heading_with_truncated_entries(&heading, entries))
         .collect()
 }
 
@@ -329,7 +333,7 @@ fn is_inbound_ping(denied: &AttributedDeniedFlow<'_>) -> bool {
         && denied.flow.traffic == TrafficProtocolPort::Ping
 }
 
-fn review_headings_for_flow(denied: &AttributedDeniedFlow<'_>) -> Vec<String> {
+fn list_caveat_headings_for_flow(denied: &AttributedDeniedFlow<'_>) -> Vec<String> {
     let traffic = denied.flow.traffic;
     let mut headings = Vec::new();
     if is_inbound_ping(denied) {
@@ -352,7 +356,7 @@ fn review_headings_for_flow(denied: &AttributedDeniedFlow<'_>) -> Vec<String> {
     headings
 }
 
-fn format_note(heading: &str, entries: BTreeSet<String>) -> String {
+fn format_heading_with_truncated_entries(heading: &str, entries: BTreeSet<String>) -> String {
     let omitted_count = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
     let mut shown = Vec::from_iter(entries.into_iter().take(MAX_ENTRIES_PER_NOTE));
     if omitted_count > 0 {

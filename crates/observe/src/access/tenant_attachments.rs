@@ -66,10 +66,12 @@ impl ExternalClientZone {
     }
 
     /// Returns each zone that `client` belongs to, judged by this host's addresses in `lan`.
-    pub fn all_containing(lan: &HostLanAddresses, client: IpAddr) -> Vec<Self> {
+    pub fn zones_containing_client_ip(lan: &HostLanAddresses, client: IpAddr) -> Vec<Self> {
         [Self::Host, Self::Lan, Self::Internet]
             .into_iter()
-            .filter(|zone| lan.client_matches_source(&zone.to_inbound_source(), client))
+            .filter(|zone| {
+                lan.external_client_matches_acl_source(&zone.to_inbound_source(), client)
+            })
             .collect()
     }
 }
@@ -106,7 +108,7 @@ impl FlowPeer {
             return false;
         };
         is_uplink_or_snat_address(client.address)
-            && client.preferred_source() == InboundSource::Internet
+            && client.client_name_or_address_for_new_entry() == InboundSource::Internet
     }
 
     pub fn direction(&self) -> AccessDirection {
@@ -167,7 +169,7 @@ impl TenantAttachmentIndex {
         for record in records.attachments.records {
             index.add_attachment(record);
         }
-        index.qualify_duplicate_labels();
+        index.disambiguate_duplicate_display_names();
         Ok(index)
     }
 
@@ -220,14 +222,14 @@ impl TenantAttachmentIndex {
         }
 
         for index in first_added..self.all.len() {
-            self.copy_lists_and_label_from_newer_replica(index);
+            self.inherit_acls_and_name_from_replica(index);
         }
-        self.qualify_duplicate_labels();
+        self.disambiguate_duplicate_display_names();
     }
 
     /// Gives the ended container at `index` the lists and the label of the newest container of its
     /// service, if there is one. Newer containers come earlier in `all`.
-    fn copy_lists_and_label_from_newer_replica(&mut self, index: usize) {
+    fn inherit_acls_and_name_from_replica(&mut self, index: usize) {
         let ended = &self.all[index];
         let Some(newer) = self.all[..index].iter().find(|candidate| {
             candidate.tenant == ended.tenant
@@ -248,13 +250,13 @@ impl TenantAttachmentIndex {
     /// Replaces each display name that is ambiguous within a tenant by `PROJECT-SERVICE` or
     /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
     /// apart because they have separate access lists.
-    fn qualify_duplicate_labels(&mut self) {
+    fn disambiguate_duplicate_display_names(&mut self) {
         let tenant_and_label = |attachment: &AttachmentAccessProfile| {
             (attachment.tenant.clone(), attachment.label.clone())
         };
         let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for attachment in &self.all {
-            if let Some(qualified) = attachment.qualified_label() {
+            if let Some(qualified) = attachment.display_name_with_project_or_host() {
                 qualified_by_label
                     .entry(tenant_and_label(attachment))
                     .or_default()
@@ -266,7 +268,7 @@ impl TenantAttachmentIndex {
             let is_shared = qualified_by_label
                 .get(&tenant_and_label(attachment))
                 .is_some_and(|labels| labels.len() > 1);
-            if is_shared && let Some(qualified) = attachment.qualified_label() {
+            if is_shared && let Some(qualified) = attachment.display_name_with_project_or_host() {
                 attachment.label = qualified;
             }
         }
@@ -274,13 +276,14 @@ impl TenantAttachmentIndex {
 
     /// Adds the names of stopped containers, because a job that was denied has often exited before
     /// anybody runs `netpipe denied`.
-    pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
+    pub fn with_stopped_container_names(mut self, ctx: &Context) -> Result<Self> {
         let ObservedManagedNetworks(networks) = &self.managed_networks;
         for network in networks {
             let Some(tenant) = &network.spec.tenant else {
                 continue;
             };
-            let allocations = ctx.registry()?.used_address_results(Some(&network.name))?;
+            let allocations =
+                ctx.registry()?.list_used_addresses_with_decode_errors(Some(&network.name))?;
             // `flatten` skips the records that cannot be read.
             for (_, ip, address_record) in allocations.into_iter().flatten() {
                 if let Some(ReservationNote::Docker(_, container)) =
@@ -313,14 +316,14 @@ impl TenantAttachmentIndex {
     }
 
     /// Like `name_by_address`, but falls back to the address as text.
-    pub fn name_or_address(&self, tenant: &TenantName, ip: IpAddr) -> String {
+    pub fn container_name_or_ip_text(&self, tenant: &TenantName, ip: IpAddr) -> String {
         let name = self.name_by_address(tenant, ip);
         name.map_or_else(|| ip.to_string(), str::to_owned)
     }
 
-    pub fn client_by_address(&self, tenant: &TenantName, address: IpAddr) -> FlowPeer {
+    pub fn build_inbound_client_from_ip(&self, tenant: &TenantName, address: IpAddr) -> FlowPeer {
         let mut matching_sources = match self.find_by_address(tenant, address) {
-            Some(attachment) => attachment.inbound_source_names(),
+            Some(attachment) => attachment.names_usable_in_inbound_lists(),
             // A stopped container is known by just its name.
             None => Vec::from_iter(
                 self.name_by_address(tenant, address).and_then(InboundSource::from_container_name),
@@ -372,7 +375,7 @@ impl AttachmentAccessProfile {
     /// that do not come from its image.
     pub fn has_compose_access_labels(&self) -> bool {
         self.record.compose_project_and_service().is_some()
-            && !self.record.own_access_lists().without_image_lists().is_empty()
+            && !self.record.own_access_lists().without_lists_from_image_labels().is_empty()
     }
 
     /// Returns whether `target` refers to this container: by display name, Compose project, alias,
@@ -390,13 +393,17 @@ impl AttachmentAccessProfile {
         self.label.eq_ignore_ascii_case(name)
             || project == Some(name)
             || targets::aliases::matches_name_or_alias(&self.record, target)
-            || self.record.access_list_names().contains(&name.to_ascii_lowercase())
+            || self.record.names_matched_by_access_lists().contains(&name.to_ascii_lowercase())
             || is_id_prefix
     }
 
     /// Returns what this container's current access lists would do with `traffic` from or to
     /// `peer`.
-    pub fn verdict_for(&self, peer: &FlowPeer, traffic: TrafficProtocolPort) -> AccessVerdict {
+    pub fn access_list_verdict_for_traffic(
+        &self,
+        peer: &FlowPeer,
+        traffic: TrafficProtocolPort,
+    ) -> AccessVerdict {
         let (has_entry, is_watched) = match (peer, &self.inbound, &self.outbound) {
             (FlowPeer::Client(client), Some(list), _) => {
                 (list.find_allowing_entry(client, traffic).is_some(), list.watch)
@@ -418,9 +425,9 @@ impl AttachmentAccessProfile {
 
     /// Returns the sources by which an inbound list can name this container, starting with the most
     /// stable: a service name survives the container's replacement.
-    pub fn inbound_source_names(&self) -> Vec<InboundSource> {
+    pub fn names_usable_in_inbound_lists(&self) -> Vec<InboundSource> {
         let record = &self.record;
-        let list_names = record.access_list_names();
+        let list_names = record.names_matched_by_access_lists();
 
         let mut names: Vec<&str> = Vec::new();
         names.extend(self.own_or_job_compose_service());
@@ -454,7 +461,7 @@ impl AttachmentAccessProfile {
         }
     }
 
-    fn qualified_label(&self) -> Option<String> {
+    fn display_name_with_project_or_host(&self) -> Option<String> {
         if self.record.is_host_target() {
             return Some(format!("{}@{}", self.label, escape_and_truncate(self.host())));
         }

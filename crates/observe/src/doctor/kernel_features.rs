@@ -20,7 +20,7 @@ pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding
         Err(error) => {
             let mut findings =
                 vec![FindingCode::HostUnusable.finding_from_error("scratch namespace", &error)];
-            let links = KernelLinkFeature::ALL.map(link_check_label);
+            let links = KernelLinkFeature::ALL.map(format_link_kind_check_name);
             let qdiscs = QdiscKind::ALL.map(qdisc_check_label);
             for label in links.into_iter().chain(qdiscs) {
                 findings.push(Finding::info(label, "not tried"));
@@ -32,16 +32,18 @@ pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding
     let mut findings = Vec::new();
     for feature in KernelLinkFeature::ALL {
         let finding = probe_link_kind(feature, &mut scratch);
-        findings.push(finding.hidden_unless_used(used_features.uses_link_kind(feature)));
+        findings
+            .push(finding.with_hidden_unless_feature_used(used_features.uses_link_kind(feature)));
     }
     for discipline in QdiscKind::ALL {
         let finding = probe_qdisc(discipline, &mut scratch);
-        findings.push(finding.hidden_unless_used(used_features.uses_qdisc(discipline)));
+        findings
+            .push(finding.with_hidden_unless_feature_used(used_features.uses_qdisc(discipline)));
     }
     findings
 }
 
-fn link_check_label(feature: KernelLinkFeature) -> String {
+fn format_link_kind_check_name(feature: KernelLinkFeature) -> String {
     format!("link {}", feature.name())
 }
 
@@ -94,15 +96,15 @@ fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Fi
     // modules then create links on the host (ip_gre creates gre0, gretap0 and erspan0).
     if let Some(module) = kernel_module::find_unloaded_for_link_kind(feature.link_kind()) {
         return unloaded_module_finding(
-            fatal_or_warning_code_if_missing(feature),
-            link_check_label(feature),
+            finding_code_for_missing_link_kind(feature),
+            format_link_kind_check_name(feature),
             &module,
             true,
         );
     }
 
     match scratch.try_create_test_link(feature) {
-        Ok(()) => Finding::ok(link_check_label(feature), "supported by the kernel"),
+        Ok(()) => Finding::ok(format_link_kind_check_name(feature), "supported by the kernel"),
         Err(error) => link_error_finding(feature, &error),
     }
 }
@@ -134,7 +136,7 @@ fn blocked_module_finding(
     Some(code.finding(label, detail).with_fix(fix))
 }
 
-fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
+fn finding_code_for_missing_link_kind(feature: KernelLinkFeature) -> FindingCode {
     match feature {
         KernelLinkFeature::Veth | KernelLinkFeature::Bridge => FindingCode::HostUnusable,
         _ => FindingCode::HostSetup,
@@ -142,12 +144,12 @@ fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
 }
 
 fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Finding {
-    let code = fatal_or_warning_code_if_missing(feature);
+    let code = finding_code_for_missing_link_kind(feature);
     // The kernel answers `EOPNOTSUPP` for a link kind that it does not know. Any other error is not
     // about a missing module.
     if error.errno != libc::EOPNOTSUPP {
         let detail = format!("the kernel refuses to create one: {error}");
-        return code.finding(link_check_label(feature), detail);
+        return code.finding(format_link_kind_check_name(feature), detail);
     }
 
     let (module, option) = feature.module_and_kconfig();
@@ -157,28 +159,29 @@ fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Findin
         KernelLinkFeature::VlanFiltering => format!("use a kernel built with {option}"),
         _ => format!("{}, or use a kernel built with {option}", command!("modprobe", module)),
     };
-    code.finding(link_check_label(feature), detail).with_fix(fix)
+    code.finding(format_link_kind_check_name(feature), detail).with_fix(fix)
 }
 
 const TENANTS_CHECK_LABEL: &str = "tenants";
 
-fn module_of(feature: NftFeature) -> &'static str {
+fn kernel_module_of_nft_feature(feature: NftFeature) -> &'static str {
     let (module, _) = feature.module_and_kconfig();
     module
 }
 
 /// Returns whether a feature's module is installed but not loaded. Such a feature is not probed,
 /// because the probe would load the module.
-fn is_unloaded(feature: NftFeature) -> bool {
-    kernel_module::is_installed_but_unloaded(module_of(feature))
+fn is_nft_module_installed_but_unloaded(feature: NftFeature) -> bool {
+    kernel_module::is_installed_but_unloaded(kernel_module_of_nft_feature(feature))
 }
 
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
-    let (unloaded, loaded): (Vec<_>, Vec<_>) =
-        NftFeature::REQUIRED.into_iter().partition(|feature| is_unloaded(*feature));
+    let (unloaded, loaded): (Vec<_>, Vec<_>) = NftFeature::REQUIRED
+        .into_iter()
+        .partition(|feature| is_nft_module_installed_but_unloaded(*feature));
     for feature in &unloaded {
-        let module = module_of(*feature);
+        let module = kernel_module_of_nft_feature(*feature);
         if let Some(finding) =
             blocked_module_finding(FindingCode::HostSetup, TENANTS_CHECK_LABEL, module, true)
         {
@@ -205,7 +208,7 @@ pub fn probe_required_nftables() -> Finding {
             "the kernel has nftables with connection tracking and NAT",
         ),
         Ok(None) => {
-            let modules: Vec<_> = unloaded.into_iter().map(module_of).collect();
+            let modules: Vec<_> = unloaded.into_iter().map(kernel_module_of_nft_feature).collect();
             let detail = format!(
                 "the kernel loads these modules when they are needed: {}",
                 modules.join(", ")
@@ -220,7 +223,7 @@ pub fn probe_required_nftables() -> Finding {
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_optional_nftables() -> Vec<Finding> {
     let probe_feature = |(feature, loss): (NftFeature, &str)| {
-        if is_unloaded(feature) {
+        if is_nft_module_installed_but_unloaded(feature) {
             return None;
         }
         let error = feature.create_test_table().err()?;
@@ -236,8 +239,8 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
     let probe_all = || {
         // If nftables itself is unavailable, every optional feature would fail for that one reason,
         // which `probe_required_nftables` covers.
-        let has_tables =
-            !is_unloaded(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
+        let has_tables = !is_nft_module_installed_but_unloaded(NftFeature::Tables)
+            && NftFeature::Tables.create_test_table().is_ok();
         if !has_tables {
             return Vec::new();
         }

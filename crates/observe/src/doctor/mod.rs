@@ -30,7 +30,7 @@ pub fn run_all_checks(
     let settings = options.with_defaults_from(&file.options).to_settings_with_fabric()?;
     let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
 
-    let store_finding = store::check_readable(ctx).always_shown();
+    let store_finding = store::check_store_can_be_read(ctx).with_shown_even_if_ok();
     let used_features = if store_finding.status == FindingStatus::Ok {
         UsedKernelFeatures::read(ctx).unwrap_or_default()
     } else {
@@ -41,14 +41,15 @@ pub fn run_all_checks(
     let mut report_ctx = settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
     let (probe_findings, health) = std::thread::scope(|scope| {
         let probes = scope.spawn(|| probe_kernel_features(&used_features));
-        let health = HealthReport::collect_when_settled(options, &mut report_ctx, &paths);
+        let health =
+            HealthReport::run_checks_until_fabric_settles(options, &mut report_ctx, &paths);
         let probe_findings = probes.join().unwrap_or_else(|panic| resume_unwind(panic));
         (probe_findings, health)
     });
 
     let mut findings = host_kernel::check_process_capabilities();
     findings.extend(probe_findings);
-    findings.extend(host_kernel::check_netns_cookie_and_mount());
+    findings.extend(host_kernel::check_netns_cookie_support_and_mount());
     findings.extend(settings::setting_and_permission_findings(ctx, options, &file, &paths));
     findings.extend(host_kernel::forward_policy_info_findings());
 
@@ -67,7 +68,7 @@ pub fn run_all_checks(
         if finding.is_risk && is_remote(&finding) {
             finding.matters = false;
         }
-        finding.detail = finding.detail_with_remote_host(&ctx.host);
+        finding.detail = finding.detail_prefixed_with_remote_host(&ctx.host);
         findings.push(finding);
     }
     Ok(findings)
@@ -77,7 +78,9 @@ fn probe_kernel_features(used_features: &UsedKernelFeatures) -> Vec<Finding> {
     let mut findings = kernel_features::probe_links_and_qdiscs(used_features);
     findings.push(kernel_features::probe_required_nftables());
     let optional_checks = kernel_features::probe_optional_nftables().into_iter();
-    findings
-        .extend(optional_checks.map(|check| check.hidden_unless_used(used_features.has_tenants)));
+    findings.extend(
+        optional_checks
+            .map(|check| check.with_hidden_unless_feature_used(used_features.has_tenants)),
+    );
     findings
 }

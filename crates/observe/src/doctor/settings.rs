@@ -17,12 +17,13 @@ pub fn setting_and_permission_findings(
 ) -> Vec<Finding> {
     let mut findings = vec![settings_file_finding(file)];
 
-    let entries = options.with_defaults_from(&file.options).name_value_pairs().into_iter();
+    let entries =
+        options.with_defaults_from(&file.options).list_option_names_and_values().into_iter();
     // Both lists have the same keys in the same order. `entries` includes the values from the file,
     // and `options` has only those from the command line and the environment.
-    for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
+    for ((key, value), (_, explicit_value)) in entries.zip(options.list_option_names_and_values()) {
         let source = match (&value, explicit_value) {
-            (_, Some(_)) => name_flag_or_env_that_set_option(key),
+            (_, Some(_)) => describe_option_source_flag_or_env(key),
             (Some(_), None) => file.option_sources.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
         };
@@ -54,7 +55,7 @@ fn settings_file_finding(file: &SettingsFile) -> Finding {
     } else {
         Finding::info(name, format!("{path} does not exist"))
             .with_fix("netpipe setup")
-            .always_shown()
+            .with_shown_even_if_ok()
     }
 }
 
@@ -79,7 +80,7 @@ fn default_of_global_option(ctx: &Context, key: &str) -> Option<String> {
 }
 
 /// Returns the source of an explicitly set option: "variable NAME" or "option --NAME".
-fn name_flag_or_env_that_set_option(key: &str) -> String {
+fn describe_option_source_flag_or_env(key: &str) -> String {
     let option = format!("--{key}");
     let is_typed =
         std::env::args_os().any(|arg| arg.to_string_lossy().split('=').next() == Some(&option));

@@ -26,10 +26,11 @@ impl UsedKernelFeatures {
         let tunnels = registry.tunnels()?.into_iter().filter(|tunnel| !tunnel.ovs);
         // In a fabric, the tunnels between the hosts count too. They are VXLAN even with WireGuard,
         // which then carries the VXLAN packets.
-        let fabric_kind = ctx.fabric_overlay().map(|overlay| match overlay.transport {
-            FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),
-            _ => KernelLinkFeature::Vxlan.link_kind(),
-        });
+        let fabric_kind =
+            ctx.local_fabric_overlay_config().map(|overlay| match overlay.transport {
+                FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),
+                _ => KernelLinkFeature::Vxlan.link_kind(),
+            });
         let tunnels = tunnels.map(|tunnel| tunnel.encap.link_kind());
 
         Ok(Self {

@@ -62,7 +62,7 @@ pub fn missing_or_stale_backup_findings(
     let LatestBackupTimes { saved_at, daily_at } = LatestBackupTimes::read(ctx, membership)?;
 
     let mut findings = Vec::new();
-    if let Some(manager) = find_only_manager(ctx, membership)?
+    if let Some(manager) = find_sole_manager_holding_store(ctx, membership)?
         && saved_at.is_none_or(|time| time + MAX_SAVED_BACKUP_AGE_SECS < unix_now_secs())
     {
         findings.push(no_saved_backup_finding(&manager));
@@ -73,7 +73,7 @@ pub fn missing_or_stale_backup_findings(
     Ok(findings)
 }
 
-pub fn check_daily_backup(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_daily_backup_failure(ctx: &Context) -> Result<Vec<Finding>> {
     let state_dir = &ctx.state_dir;
     if ctx.membership.is_none() || !FabricFileName::CaKey.path(state_dir).exists() {
         return Ok(Vec::new());
@@ -90,7 +90,10 @@ pub fn check_daily_backup(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// Returns the name of the manager that has the only copy of the store. Returns `None` if there are
 /// several managers, or the store is an external etcd.
-fn find_only_manager(ctx: &Context, membership: &FabricMembership) -> Result<Option<String>> {
+fn find_sole_manager_holding_store(
+    ctx: &Context,
+    membership: &FabricMembership,
+) -> Result<Option<String>> {
     let manager_addresses = &membership.fabric.managers;
     if membership.etcd.is_some() || manager_addresses.len() != 1 {
         return Ok(None);

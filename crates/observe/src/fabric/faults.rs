@@ -27,13 +27,13 @@ pub(super) fn find_own_host_and_store_faults(
     hosts: &[FabricHostStatus],
 ) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    findings.extend(find_missing_address_fault(ctx, membership)?);
+    findings.extend(find_lost_own_underlay_ip_fault(ctx, membership)?);
     findings.extend(find_store_faults(ctx, membership, hosts)?);
     findings.extend(find_missing_agent_faults(ctx, &membership.name)?);
     Ok(findings)
 }
 
-fn find_missing_address_fault(
+fn find_lost_own_underlay_ip_fault(
     ctx: &Context,
     membership: &FabricMembership,
 ) -> Result<Option<Finding>> {
@@ -83,7 +83,7 @@ fn find_store_faults(
         return single_finding(FindingCode::ManagersFail, detail, fix);
     }
     let stored = fabric::read_fabric_record(ctx.records.kv()?)?;
-    if stored.is_some_and(|stored| stored.predates_encryption_of(&membership.fabric)) {
+    if stored.is_some_and(|stored| stored.predates_switch_to_wireguard(&membership.fabric)) {
         let detail = "this host uses WireGuard, but the store is from before that change";
         let fix = "on a manager: netpipe fabric init --transport wireguard";
         return single_finding(FindingCode::TransportUnconfirmed, detail, fix);
@@ -155,7 +155,7 @@ pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Fin
         let detail = "it was removed, but the store still has it";
         let hint = format!(
             "on a manager: {}",
-            command!("netpipe host del").operand_with_options(&host, &command!("--force"))
+            command!("netpipe host del").append_operand_with_options(&host, &command!("--force"))
         );
         new_finding_for_host(FindingCode::HostRemoved, &host, detail, &hint)
     };

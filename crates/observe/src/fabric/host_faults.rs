@@ -20,8 +20,8 @@ pub fn explain_fault_in_host_status(
     overlay: &LocalOverlayConfig,
     host: &FabricHostStatus,
 ) -> Option<Finding> {
-    let Some(probe) = host.probe.filter(|probe| !probe.all_passed()) else {
-        return explain_member_or_agent_fault(host);
+    let Some(probe) = host.probe.filter(|probe| !probe.all_tunnel_probes_passed()) else {
+        return explain_store_member_or_agent_fault(host);
     };
     if host.this_host {
         return None;
@@ -32,7 +32,7 @@ pub fn explain_fault_in_host_status(
     } else if !probe.full {
         explain_lost_full_size_packets(overlay, host, probe)
     } else {
-        explain_lost_tcp()
+        explain_ping_works_but_tcp_fails()
     };
     let code = if probe.small { FindingCode::PacketsLost } else { FindingCode::HostUnreachable };
     Some(new_finding_for_host(code, &host.name, &detail, &hint))
@@ -47,7 +47,7 @@ pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
 
 /// Returns a finding if a host whose tunnel has no known fault has a failing store member, or no
 /// agent.
-fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
+fn explain_store_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
     let name = &host.name;
     let is_agent_down = host.agent == Some(false);
 
@@ -158,7 +158,7 @@ fn explain_lost_full_size_packets(
     Explanation { detail, hint }
 }
 
-fn explain_lost_tcp() -> Explanation {
+fn explain_ping_works_but_tcp_fails() -> Explanation {
     let hint = "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
                     -K INTERFACE tx-checksum-ip-generic off";
     Explanation { detail: "pings pass, and TCP does not".into(), hint: hint.into() }

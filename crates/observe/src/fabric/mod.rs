@@ -10,13 +10,13 @@ mod outage;
 mod settle;
 
 pub use backup::LatestBackupTimes;
-pub(crate) use backup::check_daily_backup;
+pub(crate) use backup::find_daily_backup_failure;
 pub use faults::{CHOOSE_TRANSPORT_HINT, ENCRYPT_HINT, NO_AGENT_MESSAGE};
 pub use host_faults::{explain_fault_in_host_status, packet_loss_finding};
 pub use outage::{START_MEMBERS_HINT, probe_store_and_explain_tls_failure};
 pub(crate) use settle::probe_all_hosts_once;
 pub use settle::{
-    VOTER_PROMOTION_TIMEOUT, may_faults_clear_by_themselves, shorten_timeout_if_no_quorum,
+    VOTER_PROMOTION_TIMEOUT, may_faults_clear_by_themselves, set_store_timeout_by_probing_managers,
     wait_for_settled_status,
 };
 
@@ -141,7 +141,7 @@ pub struct HostTunnelProbeResult {
 }
 
 impl HostTunnelProbeResult {
-    pub fn all_passed(&self) -> bool {
+    pub fn all_tunnel_probes_passed(&self) -> bool {
         self.small && self.full && self.tcp
     }
 }
@@ -160,7 +160,7 @@ pub fn probe_hosts_and_collect_status(
     let is_full_check = max_hosts.is_none();
     let mut numbered_hosts = list_recorded_hosts(ctx, membership)?;
     let hosts_to_probe = select_hosts_to_probe(&mut numbered_hosts, max_hosts);
-    probe_until_reachable(ctx, hosts_to_probe, timeout)?;
+    probe_hosts_until_up_or_timeout(ctx, hosts_to_probe, timeout)?;
 
     let mut hosts: Vec<_> = numbered_hosts.into_iter().map(|host| host.status).collect();
     if is_full_check && !ctx.records.is_offline() {
@@ -208,7 +208,7 @@ fn select_hosts_to_probe(
     }
 }
 
-fn probe_until_reachable(
+fn probe_hosts_until_up_or_timeout(
     ctx: &Context,
     mut pending: Vec<&mut NumberedHost>,
     timeout: Duration,
@@ -249,10 +249,10 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     // A host that was not probed has no fault. A tunnel that passes all three probes may still lose
     // some packets.
     let tunnel_fault = |host: &FabricHostStatus| {
-        if host.probe?.all_passed() {
+        if host.probe?.all_tunnel_probes_passed() {
             packet_loss_finding(host)
         } else {
-            explain_fault_in_host_status(&ctx.fabric_overlay()?, host)
+            explain_fault_in_host_status(&ctx.local_fabric_overlay_config()?, host)
         }
     };
     Ok(hosts.iter().filter_map(tunnel_fault).collect())
@@ -323,12 +323,12 @@ fn probe_hosts_in_parallel(
     // hub.
     hub.run_inside(|| {
         for batch in hosts.chunks_mut(MAX_PARALLEL_PROBES) {
-            probe_batch(batch, depth);
+            probe_host_batch_in_threads(batch, depth);
         }
     })
 }
 
-fn probe_batch(batch: &mut [&mut NumberedHost], depth: ProbeDepth) {
+fn probe_host_batch_in_threads(batch: &mut [&mut NumberedHost], depth: ProbeDepth) {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for host in &*batch {
@@ -383,7 +383,8 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
             && let Some(own_records) = own_records
             && let Some((relay_node, _)) =
                 choose_relay_between_hosts(own_records, records, &relay_candidates)
-            && let Some((relay_name, _)) = fabric_hosts.find_by_key_digest(relay_node.key)
+            && let Some((relay_name, _)) =
+                fabric_hosts.find_host_by_public_key_digest(relay_node.key)
         {
             relay = Some(relay_name.to_owned());
         }
@@ -419,7 +420,7 @@ fn find_managers_without_vote(
         "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` \
          there says how",
         membership.fabric.control_port,
-        membership.fabric.peer_port()
+        membership.fabric.store_raft_peer_port()
     );
 
     hosts
@@ -445,8 +446,11 @@ fn probe_which_voters_are_caught_up(
         if host.this_host { membership.loopback_address() } else { host.address }
     };
     let addresses: Vec<_> = voters.iter().map(address_of).collect();
-    let results =
-        membership.probe_store_members(&ctx.state_dir, FabricFileName::Certificate, &addresses);
+    let results = membership.probe_store_members_in_parallel(
+        &ctx.state_dir,
+        FabricFileName::Certificate,
+        &addresses,
+    );
     for (host, is_caught_up) in voters.into_iter().zip(results) {
         host.member_keeps_up = Some(is_caught_up);
     }

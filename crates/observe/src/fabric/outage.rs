@@ -21,11 +21,11 @@ pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members ar
 const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init \
      --recover` on an intact one; ";
 
-/// The errors of a certificate that appears expired or not yet valid, for `mentions_any`. A closed
+/// The errors of a certificate that appears expired or not yet valid, for `error_text_contains_any`. A closed
 /// connection counts too, because the store may close it before this host has read the TLS alert.
 const WRONG_CLOCK_ERRORS: &str = "expired|not valid yet|broken pipe|connection closed";
 
-/// The errors with which a member exits if its data is unusable, for `mentions_any`.
+/// The errors with which a member exits if its data is unusable, for `error_text_contains_any`.
 const DAMAGED_COPY_ERRORS: &str = "damaged|is missing|not a member's state";
 
 /// A crashing member is restarted constantly, so an error older than this is out of date.
@@ -64,7 +64,7 @@ pub(super) fn diagnose_store_outage(
         return OutageDiagnosis { code, detail, fix };
     }
 
-    let managers = probe_managers(membership, hosts);
+    let managers = probe_store_port_of_managers(membership, hosts);
     // `votes` means that this host should be running one of the store's servers, whose own error is
     // then the best evidence.
     if membership.votes
@@ -82,7 +82,7 @@ pub(super) fn diagnose_store_outage(
     }
 
     if membership.etcd.is_some() {
-        let restore = format_last_resort_hint(state_dir);
+        let restore = format_restore_as_last_resort_hint(state_dir);
         let fix = format!("{START_MEMBERS_HINT}; {restore}");
         return OutageDiagnosis::because(
             FindingCode::StoreStopped,
@@ -90,7 +90,7 @@ pub(super) fn diagnose_store_outage(
             fix,
         );
     }
-    diagnose_manager_connections(state_dir, membership, &managers)
+    diagnose_unreachable_manager(state_dir, membership, &managers)
 }
 
 /// Tries to read from the store. If the read fails because of a TLS certificate, returns the
@@ -151,16 +151,16 @@ struct ManagerProbe<'a> {
 }
 
 impl ManagerProbe<'_> {
-    fn accepts_connections(&self) -> bool {
+    fn manager_accepted_tcp_probe(&self) -> bool {
         self.tcp == Some(TcpProbeResult::Accepted)
     }
 }
 
-fn probe_managers<'a>(
+fn probe_store_port_of_managers<'a>(
     membership: &FabricMembership,
     hosts: &'a [FabricHostStatus],
 ) -> Vec<ManagerProbe<'a>> {
-    let port = membership.fabric.client_port();
+    let port = membership.fabric.store_client_port();
     let mut managers = Vec::new();
     for ip in membership.manager_addresses() {
         let host = hosts
@@ -197,10 +197,10 @@ fn diagnose_member_crash(
     error: &str,
     managers: &[ManagerProbe<'_>],
 ) -> OutageDiagnosis {
-    let recover_text = recover_hint(managers);
-    let restore_text = format_last_resort_hint(state_dir);
+    let recover_text = recover_hint_if_several_managers(managers);
+    let restore_text = format_restore_as_last_resort_hint(state_dir);
     // The error does not point to damaged data, so the user can remove its cause.
-    if !mentions_any(error, DAMAGED_COPY_ERRORS) {
+    if !error_text_contains_any(error, DAMAGED_COPY_ERRORS) {
         let cause = format!("it keeps exiting: {error}");
         let fix = format!("remove that cause; {recover_text}{restore_text}");
         return OutageDiagnosis::because(FindingCode::StoreStopped, &cause, fix);
@@ -223,9 +223,9 @@ fn diagnose_wrong_clock(
 ) -> Option<OutageDiagnosis> {
     // Query the last reachable manager, which is another host if possible: a host cannot detect its
     // wrong clock by connecting to itself.
-    let manager = managers.iter().rfind(|manager| manager.accepts_connections())?;
+    let manager = managers.iter().rfind(|manager| manager.manager_accepted_tcp_probe())?;
     let error = probe_manager_store_for_error(state_dir, membership.clone(), manager.ip)?;
-    if !mentions_any(&error, WRONG_CLOCK_ERRORS) {
+    if !error_text_contains_any(&error, WRONG_CLOCK_ERRORS) {
         return None;
     }
 
@@ -259,15 +259,16 @@ fn probe_manager_store_for_error(
 /// - It answers nothing: it is off, or cut off.
 ///
 /// If all managers accept connections, concludes that the store hangs.
-fn diagnose_manager_connections(
+fn diagnose_unreachable_manager(
     state_dir: &Path,
     membership: &FabricMembership,
     managers: &[ManagerProbe<'_>],
 ) -> OutageDiagnosis {
-    let port = membership.fabric.client_port();
-    let peer_port = membership.fabric.peer_port();
+    let port = membership.fabric.store_client_port();
+    let peer_port = membership.fabric.store_raft_peer_port();
 
-    let Some(manager) = managers.iter().find(|manager| !manager.accepts_connections()) else {
+    let Some(manager) = managers.iter().find(|manager| !manager.manager_accepted_tcp_probe())
+    else {
         let names = join_with_commas(managers.iter().map(|manager| manager.name));
         let leader_text = if managers.len() == 1 { "" } else { " or has no leader" };
         let cause = format!("it hangs{leader_text} on {names}");
@@ -279,7 +280,7 @@ fn diagnose_manager_connections(
     };
 
     let name = manager.name;
-    let recover = recover_hint(managers);
+    let recover = recover_hint_if_several_managers(managers);
     if manager.tcp == Some(TcpProbeResult::Refused) {
         let cause = format!("{name} refuses connections to TCP port {port}");
         let fix = format!(
@@ -298,7 +299,7 @@ fn diagnose_manager_connections(
         );
         OutageDiagnosis::because(FindingCode::StoreBlocked, &cause, fix)
     } else {
-        let restore = format_last_resort_hint(state_dir);
+        let restore = format_restore_as_last_resort_hint(state_dir);
         let cause = format!("{name} is unreachable");
         let fix = format!("power {name} on, or repair its network; {recover}{restore}");
         OutageDiagnosis::because(FindingCode::StoreStopped, &cause, fix)
@@ -307,17 +308,17 @@ fn diagnose_manager_connections(
 
 /// Returns whether `error` contains one of `texts`, which are separated by `|`. Only an error's text
 /// survives gRPC and the member's exit, so there is no error kind to match on.
-fn mentions_any(error: &str, texts: &str) -> bool {
+fn error_text_contains_any(error: &str, texts: &str) -> bool {
     let error = error.to_lowercase();
     texts.split('|').any(|text| error.contains(text))
 }
 
-fn format_last_resort_hint(state_dir: &Path) -> String {
+fn format_restore_as_last_resort_hint(state_dir: &Path) -> String {
     format_restore_hint(state_dir, "only if no intact copy is left")
 }
 
 /// Returns `RECOVER_HINT` with its trailing separator, or an empty text with only one manager, for
 /// which `fabric init --recover` does not help.
-fn recover_hint(managers: &[ManagerProbe<'_>]) -> &'static str {
+fn recover_hint_if_several_managers(managers: &[ManagerProbe<'_>]) -> &'static str {
     if managers.len() == 1 { "" } else { RECOVER_HINT }
 }

@@ -34,7 +34,7 @@ pub fn may_faults_clear_by_themselves(ctx: &Context, status: &FabricStatus) -> b
     // After a restore, a running agent repairs its host's tunnel.
     let can_recover =
         |host: &FabricHostStatus| has_no_tunnel_fault(host) || host.agent == Some(true);
-    if is_store_new(ctx) && status.hosts.iter().all(can_recover) {
+    if was_store_recently_restored(ctx) && status.hosts.iter().all(can_recover) {
         return true;
     }
 
@@ -46,10 +46,10 @@ pub fn may_faults_clear_by_themselves(ctx: &Context, status: &FabricStatus) -> b
 }
 
 fn has_no_tunnel_fault(host: &FabricHostStatus) -> bool {
-    host.probe.is_none_or(|probe| probe.all_passed())
+    host.probe.is_none_or(|probe| probe.all_tunnel_probes_passed())
 }
 
-fn is_store_new(ctx: &Context) -> bool {
+fn was_store_recently_restored(ctx: &Context) -> bool {
     // The fabric record's epoch is the time of the last restore or recovery, or 0 if there was
     // none. Prefer the record in the store, because the local copy may still have an older epoch.
     let epoch = if let Ok(Some(stored)) = ctx.records.kv().and_then(fabric::read_fabric_record) {
@@ -88,7 +88,8 @@ pub fn wait_for_settled_status(
     membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
-    let retry_timer = ctx.interrupt.retry_timer(VOTER_PROMOTION_TIMEOUT, SETTLE_RETRY_INTERVAL);
+    let retry_timer =
+        ctx.interrupt.new_interruptible_retry_timer(VOTER_PROMOTION_TIMEOUT, SETTLE_RETRY_INTERVAL);
     let mut status = probe_all_hosts_once(ctx, membership)?;
     while !status.faults.is_empty()
         && may_faults_clear_by_themselves(ctx, &status)
@@ -120,7 +121,7 @@ const NO_QUORUM_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sets the timeout for probing the fabric's own store. The timeout is short if at least half of
 /// the managers are unreachable, because no leader can be elected then.
-pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
+pub fn set_store_timeout_by_probing_managers(settings: &mut ResolvedHostOptions) {
     let membership = settings.membership.as_ref().filter(|membership| membership.etcd.is_none());
     let (Some(membership), Some(remote)) = (membership, &mut settings.remote) else {
         return;
@@ -129,7 +130,7 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     let managers = membership.manager_addresses();
     let (sender, accepted) = mpsc::channel();
     for &ip in &managers {
-        let address = SocketAddr::new(ip, membership.fabric.client_port());
+        let address = SocketAddr::new(ip, membership.fabric.store_client_port());
         let sender = sender.clone();
         std::thread::spawn(move || {
             if TcpStream::connect_timeout(&address, MANAGER_CONNECT_TIMEOUT).is_ok() {

@@ -114,7 +114,7 @@ impl FindingCode {
         }
     }
 
-    pub(crate) fn replaced_if(self, condition: bool, other: Self) -> Self {
+    pub(crate) fn pick_other_code_if(self, condition: bool, other: Self) -> Self {
         if condition { other } else { self }
     }
 }
@@ -177,7 +177,7 @@ impl Finding {
     }
 
     /// Returns the detail, prefixed with the affected host's name unless that is `local_host`.
-    pub fn detail_with_remote_host(&self, local_host: &str) -> String {
+    pub fn detail_prefixed_with_remote_host(&self, local_host: &str) -> String {
         match self.host.as_deref().filter(|host| *host != local_host) {
             Some(host) => format!("host `{}`: {}", escape_and_truncate(host), self.detail),
             None => self.detail.clone(),
@@ -205,14 +205,14 @@ impl Finding {
     }
 
     /// Makes `doctor` show the finding even if the check found nothing wrong.
-    pub(crate) fn always_shown(mut self) -> Self {
+    pub(crate) fn with_shown_even_if_ok(mut self) -> Self {
         self.matters = true;
         self
     }
 
     /// Hides the finding unless `is_used` says that this host uses the checked feature. A finding
     /// with the status `Bad` is never hidden.
-    pub(crate) fn hidden_unless_used(mut self, is_used: bool) -> Self {
+    pub(crate) fn with_hidden_unless_feature_used(mut self, is_used: bool) -> Self {
         if !is_used && self.status != FindingStatus::Bad {
             self.matters = false;
         }

@@ -16,7 +16,7 @@ use netpipe_tenants::lookup::open_fabric_hub_netns;
 
 /// Returns the edges from the node `tunnel` of `host` to its VLANs, and to the routers of the tenants
 /// that have further networks.
-fn list_carried_edges(
+fn build_tunnel_to_vlan_and_router_edges(
     builder: &GraphBuilder<'_>,
     carried_vlans: &[(GraphNode, &ObservedManagedNetwork)],
     host: &str,
@@ -52,7 +52,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
     ctx: &Context,
     builder: &mut GraphBuilder<'_>,
 ) -> Result<()> {
-    let Some(overlay) = ctx.fabric_overlay() else {
+    let Some(overlay) = ctx.local_fabric_overlay_config() else {
         return Ok(());
     };
 
@@ -71,7 +71,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
     let mut remote_ids: Vec<String> = Vec::new();
     for host in fabric::list_and_probe_hosts(ctx, false, |_| has_hub)? {
         let state = match host.probe {
-            Some(probe) if probe.all_passed() => GraphElementState::Up,
+            Some(probe) if probe.all_tunnel_probes_passed() => GraphElementState::Up,
             Some(_) => GraphElementState::Down,
             None => GraphElementState::Recorded,
         };
@@ -89,7 +89,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
             node.state = GraphElementState::Down;
         }
 
-        let edges = list_carried_edges(builder, &carried_vlans, &host.name, &id);
+        let edges = build_tunnel_to_vlan_and_router_edges(builder, &carried_vlans, &host.name, &id);
         builder.edges.extend(edges);
 
         if !host.this_host {

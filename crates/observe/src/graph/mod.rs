@@ -255,7 +255,7 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(GraphEdge::new(kind, from, to, state));
     }
 
-    fn ensure_moved_nic_node(
+    fn ensure_node_of_nic_in_container(
         &mut self,
         host: &str,
         name: &str,
@@ -306,7 +306,7 @@ impl<'a> GraphBuilder<'a> {
 
     /// Returns the ID of the node that an attachment leads to, such as its bridge or NIC. Returns
     /// `None` if there is no such node.
-    fn ensure_parent_node(
+    fn ensure_node_of_attach_point(
         &mut self,
         record: &AttachmentRecord,
         state: GraphElementState,
@@ -328,7 +328,7 @@ impl<'a> GraphBuilder<'a> {
             }
             // The NIC itself is in the container, so the host's list of links cannot give its
             // state.
-            LinkKind::Phys => Some(self.ensure_moved_nic_node(host, link, state)),
+            LinkKind::Phys => Some(self.ensure_node_of_nic_in_container(host, link, state)),
             // The remaining kinds, such as macvlan, are stacked on a NIC.
             _ => Some(self.ensure_nic_node(host, link)),
         }
@@ -360,9 +360,9 @@ impl<'a> GraphBuilder<'a> {
             ..GraphEdge::new(EdgeKind::Attachment, &container_id, "", state)
         };
 
-        // `peer_view` returns the record as seen from the other end of a veth pair, or `None` for
+        // `attachment_seen_from_veth_peer` returns the record as seen from the other end of a veth pair, or `None` for
         // any other kind of link.
-        if let Some(peer) = record.peer_view() {
+        if let Some(peer) = record.attachment_seen_from_veth_peer() {
             edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));
             edge.peer_ifname = Some(peer.owner.ifname.to_string());
@@ -378,7 +378,7 @@ impl<'a> GraphBuilder<'a> {
         record: &AttachmentRecord,
         state: GraphElementState,
     ) -> Option<String> {
-        let parent_id = self.ensure_parent_node(record, state)?;
+        let parent_id = self.ensure_node_of_attach_point(record, state)?;
         // A trunk port carries several VLANs, and so is drawn to the bridge itself.
         let Some(PortVlanMode::Access(vlan)) = &record.vlan else {
             return Some(parent_id);
@@ -389,7 +389,7 @@ impl<'a> GraphBuilder<'a> {
 
     /// Gives each node without a network, such as a bridge without VLANs, the network of its
     /// attachments if they are all in the same network.
-    fn infer_node_networks(&mut self) {
+    fn set_node_networks_from_attachments(&mut self) {
         let mut networks_by_parent: HashMap<&str, HashSet<&str>> = HashMap::new();
         for edge in &self.edges {
             if edge.kind == EdgeKind::Attachment
@@ -413,7 +413,7 @@ impl<'a> GraphBuilder<'a> {
     /// Derives the nodes' networks and the containers' states from the edges, and returns the graph
     /// in a stable order.
     fn into_graph(mut self) -> NetworkGraph {
-        self.infer_node_networks();
+        self.set_node_networks_from_attachments();
         self.mark_missing_containers();
         tunnels::set_tunnel_node_networks(&mut self.nodes, &self.edges);
         self.edges.sort_by(|a, b| {

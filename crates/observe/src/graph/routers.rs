@@ -18,7 +18,7 @@ use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 /// uplink node, the connection to the outside, for the routers and for this host's NAT bridges.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     add_local_routers(ctx, builder);
-    add_remote_routers_of_vlans(builder);
+    add_remote_router_nodes_for_vlans(builder);
     add_uplinks_of_remote_routers(builder);
     add_uplinks_of_nat_bridges(ctx, builder);
 }
@@ -38,7 +38,7 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
         };
         for network in managed_networks.networks_of_tenant(tenant) {
             if let Some(id) = builder.ensure_network_node(local_host, network, state) {
-                builder.add_vlan_link_edge(ctx, &id, network);
+                builder.connect_network_node_to_its_vlan(ctx, &id, network);
             }
         }
 
@@ -52,7 +52,7 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     }
 }
 
-fn add_remote_routers_of_vlans(builder: &mut GraphBuilder<'_>) {
+fn add_remote_router_nodes_for_vlans(builder: &mut GraphBuilder<'_>) {
     let state = GraphElementState::Recorded;
     for (vlan, network) in builder.list_tenant_vlan_nodes() {
         if let Some(host) = vlan.host.as_deref().filter(|host| *host != builder.local_host)
@@ -152,7 +152,12 @@ impl<'a> GraphBuilder<'a> {
 
     /// If `network` is carried by a VLAN of a bridge, adds an edge from the network's node to that
     /// VLAN's node. `from` is the ID of the network's node.
-    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &ObservedManagedNetwork) {
+    fn connect_network_node_to_its_vlan(
+        &mut self,
+        ctx: &Context,
+        from: &str,
+        network: &ObservedManagedNetwork,
+    ) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };

@@ -40,7 +40,7 @@ impl GraphBuilder<'_> {
             });
 
             if let Some(network) = network
-                && let Some(to) = self.find_or_add_service_network(host, service, network)
+                && let Some(to) = self.ensure_service_network_node(host, service, network)
             {
                 self.add_edge(EdgeKind::Port, &id, &to, state);
             }
@@ -49,7 +49,7 @@ impl GraphBuilder<'_> {
 
     /// Returns the node ID of a service's network on `host`. A missing node is added, with the
     /// state of the tenant's router.
-    fn find_or_add_service_network(
+    fn ensure_service_network_node(
         &mut self,
         host: &str,
         service: &ServiceView,

@@ -53,7 +53,7 @@ impl GraphTunnelEnd {
         self.encap.remote.into_iter().chain(self.peers.iter().copied())
     }
 
-    fn can_pair_with(&self, other: &Self) -> bool {
+    fn is_same_tunnel_kind_and_id_elsewhere(&self, other: &Self) -> bool {
         self.host != other.host
             && self.encap.to_kernel_form().kind == other.encap.to_kernel_form().kind
             && self.encap.id == other.encap.id
@@ -132,17 +132,20 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
 
     for (index, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {
-            let reached: Vec<&GraphTunnelEnd> =
-                ends.iter().filter(|other| tunnel_reaches_end(end, remote, other, ends)).collect();
+            let reached: Vec<&GraphTunnelEnd> = ends
+                .iter()
+                .filter(|other| does_remote_ip_lead_to_tunnel_end(end, remote, other, ends))
+                .collect();
             if reached.is_empty() {
-                add_edge_to_foreign_peer(builder, end, remote);
+                add_edge_to_unrecorded_remote_ip(builder, end, remote);
             }
 
             for other in reached {
                 // If two tunnel ends point at each other, draw only one edge, from the end that is
                 // listed first.
-                let points_back =
-                    other.remote_addresses().any(|ip| tunnel_reaches_end(other, ip, end, ends));
+                let points_back = other
+                    .remote_addresses()
+                    .any(|ip| does_remote_ip_lead_to_tunnel_end(other, ip, end, ends));
                 let comes_earlier =
                     ends[..index].iter().any(|earlier| earlier.node_id() == other.node_id());
                 if points_back && comes_earlier {
@@ -157,7 +160,11 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
 }
 
 /// Connects a tunnel to a remote address at which no recorded tunnel ends.
-fn add_edge_to_foreign_peer(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd, remote: IpAddr) {
+fn add_edge_to_unrecorded_remote_ip(
+    builder: &mut GraphBuilder<'_>,
+    end: &GraphTunnelEnd,
+    remote: IpAddr,
+) {
     let kind = NodeKind::Peer;
     let name = remote.to_string();
     let id = format!("{}:{name}", kind.as_str());
@@ -171,13 +178,13 @@ fn add_edge_to_foreign_peer(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd
 
 /// Returns whether packets that `end` sends to `remote` arrive at `other`. If `other` has no local
 /// address, that of any tunnel on its host counts.
-fn tunnel_reaches_end(
+fn does_remote_ip_lead_to_tunnel_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,
     other: &GraphTunnelEnd,
     ends: &[GraphTunnelEnd],
 ) -> bool {
-    if !end.can_pair_with(other) {
+    if !end.is_same_tunnel_kind_and_id_elsewhere(other) {
         return false;
     }
     if remote.is_multicast() {

@@ -4,7 +4,8 @@
 use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::access::{
-    AccessConfigWarning, labels::find_ineffective_label_warnings, unknown_client_warnings,
+    AccessConfigWarning, find_unknown_access_list_name_warnings,
+    labels::find_ineffective_label_warnings,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -18,7 +19,7 @@ pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";
     let codes = [FindingCode::ListDoubtful, FindingCode::ListMistake];
-    Ok(warnings_to_findings(unknown_client_warnings(ctx, None)?, codes, fix))
+    Ok(warnings_to_findings(find_unknown_access_list_name_warnings(ctx, None)?, codes, fix))
 }
 
 pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
@@ -30,7 +31,7 @@ pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
 /// Finds Podman containers that may be unprotected: netpipe could not read their labels, and they
 /// have no access list of their own from another source. Considers only containers started during
 /// this boot.
-pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_podman_with_unreadable_labels(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "restart it with its lists as options, or as annotations with a device: --network \
          NETWORK:in=LIST,out=LIST; `in=any` states that it needs none";
     let mut findings = Vec::new();
@@ -55,8 +56,9 @@ fn warnings_to_findings(
     [doubtful_code, mistake_code]: [FindingCode; 2],
     fix: &str,
 ) -> Vec<Finding> {
-    let code_of =
-        |warning: &AccessConfigWarning| doubtful_code.replaced_if(warning.is_mistake, mistake_code);
+    let code_of = |warning: &AccessConfigWarning| {
+        doubtful_code.pick_other_code_if(warning.is_mistake, mistake_code)
+    };
     let convert = |warning: AccessConfigWarning| {
         code_of(&warning).finding(warning.subject, warning.text).with_fix(fix)
     };

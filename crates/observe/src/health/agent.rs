@@ -41,7 +41,7 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
     };
 
     let process = format!("process {}", status.pid);
-    let mut findings = vec![check_agent_store(ctx, &process, &status.store)];
+    let mut findings = vec![check_agent_uses_same_store(ctx, &process, &status.store)];
     if status.dns && !is_dns_server_responding(ctx) {
         let detail = "the DNS server does not respond, so containers resolve no names";
         let fix = "systemctl restart netpipe-dns";
@@ -67,8 +67,8 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
         }
     }
     for warning in status.warnings {
-        let code =
-            FindingCode::AgentWarning.replaced_if(warning.kind == "dns", FindingCode::DnsDown);
+        let code = FindingCode::AgentWarning
+            .pick_other_code_if(warning.kind == "dns", FindingCode::DnsDown);
         findings.push(report_to_finding(code, warning, AGENT_LOG_HINT));
     }
     findings
@@ -102,15 +102,15 @@ fn explain_unresponsive_agent(
             .finding(CHECK_NAME, "this host is not set up")
             .with_fix("netpipe setup")
     } else {
-        Finding::info(CHECK_NAME, error.to_string()).with_fix(fix).always_shown()
+        Finding::info(CHECK_NAME, error.to_string()).with_fix(fix).with_shown_even_if_ok()
     }
 }
 
 /// Checks that the agent uses the same store as this command. `process` describes the agent for
 /// messages, and `store` is the store that the agent reports, or empty if unknown.
-fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
+fn check_agent_uses_same_store(ctx: &Context, process: &str, store: &str) -> Finding {
     if store.is_empty() || store == ctx.settings.describe_store() {
-        return Finding::ok(CHECK_NAME, process).always_shown();
+        return Finding::ok(CHECK_NAME, process).with_shown_even_if_ok();
     }
 
     let detail = format!("{process} uses another store: {store}");
@@ -121,7 +121,8 @@ fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
 
 fn is_dns_server_responding(ctx: &Context) -> bool {
     let state_dir = ctx.state_dir.clone();
-    let query_identity = move || agent::call_dns_server(&state_dir, &DnsControlRequest::Identity);
+    let query_identity =
+        move || agent::call_dns_control_socket(&state_dir, &DnsControlRequest::Identity);
     run_in_thread_with_timeout(query_identity)
         .flatten()
         .is_some_and(|identity| !identity.is_empty())

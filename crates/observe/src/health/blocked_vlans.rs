@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
-use super::gateways::{add_docker_gateways, list_gateways, may_guest_have_gateway};
+use super::gateways::{
+    fill_in_gateways_from_docker_network, list_gateways, may_bridge_guest_own_gateway_ip,
+};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _, ShellCommand, command, escape_and_truncate};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::vlan_filtering;
-use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
+use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, PortVlans, VlanId, VlanSet};
 use netpipe_sys::bridge_vlan::PortVlanMembership;
@@ -23,16 +25,17 @@ use netpipe_sys::raw_ip_config;
 pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut records_by_bridge = BTreeMap::<IfName, Vec<AttachmentRecord>>::new();
     let docker_networks = ctx.registry()?.docker_networks()?;
-    let networks = BTreeMap::from_iter(ctx.registry()?.readable_networks()?);
+    let networks = BTreeMap::from_iter(ctx.registry()?.list_decodable_networks()?);
     for mut record in ctx.registry()?.attachments()?.records {
         if record.is_docker_endpoint() {
-            add_docker_gateways(&mut record, &docker_networks);
+            fill_in_gateways_from_docker_network(&mut record, &docker_networks);
         }
         // A tenant's router needs no uplink, and neither does a gateway that the fabric leads to.
         if record.tenant.is_some()
             && let Some(spec) = record.network.as_ref().and_then(|name| networks.get(name))
         {
-            let is_in_fabric = spec.is_carried_by_fabric() && ctx.fabric_overlay().is_some();
+            let is_in_fabric =
+                spec.is_carried_by_fabric() && ctx.local_fabric_overlay_config().is_some();
             let needs_uplink = |ip: &IpAddr| !is_in_fabric && !spec.gateways.contains(ip);
             record.gateways.retain(needs_uplink);
             record.routes.retain(|route| route.via.as_ref().is_some_and(needs_uplink));
@@ -47,7 +50,10 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let host_links = links::list(netlink)?;
     let by_name = BTreeMap::from_iter(host_links.iter().map(|link| (link.name.as_str(), link)));
     let mut vlan_links = BTreeMap::<u32, Vec<Link>>::new();
-    add_vlan_links(&mut vlan_links, host_links.iter().filter(|link| !link.peer_in_other_netns));
+    index_vlan_links_by_parent(
+        &mut vlan_links,
+        host_links.iter().filter(|link| !link.peer_in_other_netns),
+    );
 
     // A bridge without containers may still carry the host's own VLANs.
     let own_links = host_links.iter().filter(|link| links::has_owner_mark(link));
@@ -76,8 +82,9 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
         links_with_gateway: BTreeSet::new(),
     };
     // The comparison with the records reports a missing bridge.
-    let bridges = LiveBridge::read_all(ctx, &host_links, &records_by_bridge.keys().collect());
-    host.add_vlan_links_in_containers(&bridges)?;
+    let bridges =
+        BridgeForwardingSnapshot::read_all(ctx, &host_links, &records_by_bridge.keys().collect());
+    host.index_vlan_links_inside_containers(&bridges)?;
     if bridges.values().any(|bridge| host.vlan_links.contains_key(&bridge.link.index)) {
         let routes = raw_ip_config::list_routes_of_all_links(netlink)
             .or_fail_with(|| "cannot read the host's routes".into())?;
@@ -95,16 +102,16 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
             continue;
         };
         let check = BridgeCheck::new(ctx, &host, bridge, records);
-        findings.extend(check.find_taken_vlans());
-        findings.extend(check.find_lacking_vlans());
+        findings.extend(check.find_vlans_diverted_by_vlan_links());
+        findings.extend(check.find_vlans_missing_on_uplinks());
         if let Some(own_vlans) = own_vlans.get(&bridge.link.index) {
-            findings.extend(check.find_blocked_host_interfaces(own_vlans, records));
+            findings.extend(check.find_cut_off_host_vlan_interfaces(own_vlans, records));
         }
     }
     Ok(findings)
 }
 
-fn add_vlan_links<'a>(
+fn index_vlan_links_by_parent<'a>(
     by_lower: &mut BTreeMap<u32, Vec<Link>>,
     links: impl Iterator<Item = &'a Link>,
 ) {
@@ -126,26 +133,26 @@ struct HostLinks<'a> {
 impl HostLinks<'_> {
     /// Adds the VLAN interfaces that have moved into containers. That search enters every namespace, so it is made only
     /// for foreign uplinks with tags.
-    fn add_vlan_links_in_containers(
+    fn index_vlan_links_inside_containers(
         &mut self,
-        bridges: &BTreeMap<IfName, LiveBridge>,
+        bridges: &BTreeMap<IfName, BridgeForwardingSnapshot>,
     ) -> Result<()> {
-        let uplinks = bridges.values().flat_map(LiveBridge::uplinks);
+        let uplinks = bridges.values().flat_map(BridgeForwardingSnapshot::uplinks);
         let trunks =
             uplinks.filter(|port| port.vlans.as_ref().is_none_or(|vlans| !vlans.tagged.is_empty()));
         let lowers = trunks.filter_map(|port| self.by_name.get(port.name.as_str()));
         let lowers: HashSet<_> =
             lowers.filter(|link| !links::has_owner_mark(link)).map(|link| link.index).collect();
         if !lowers.is_empty() {
-            add_vlan_links(
+            index_vlan_links_by_parent(
                 &mut self.vlan_links,
-                other_netns::find_upper_links_of_any(&lowers)?.iter(),
+                other_netns::find_children_of_links_in_other_netns(&lowers)?.iter(),
             );
         }
         Ok(())
     }
 
-    fn list_vlan_interfaces(&self, lower: &str) -> &[Link] {
+    fn vlan_links_on_parent(&self, lower: &str) -> &[Link] {
         let uppers = self.by_name.get(lower).and_then(|link| self.vlan_links.get(&link.index));
         uppers.map_or(&[], Vec::as_slice)
     }
@@ -154,11 +161,11 @@ impl HostLinks<'_> {
 struct BridgeCheck<'a> {
     ctx: &'a Context,
     host: &'a HostLinks<'a>,
-    bridge: &'a LiveBridge,
+    bridge: &'a BridgeForwardingSnapshot,
     /// The attachments that are plugged in, by the name of their port.
-    attachments: BTreeMap<&'a str, (&'a AttachmentRecord, &'a LiveBridgePort)>,
+    attachments: BTreeMap<&'a str, (&'a AttachmentRecord, &'a BridgePortForwardingSnapshot)>,
     /// The ports that lead to other machines.
-    uplinks: Vec<&'a LiveBridgePort>,
+    uplinks: Vec<&'a BridgePortForwardingSnapshot>,
     /// The addresses of all the bridge's attachments, each with its access VLAN.
     recorded_addresses: BTreeSet<(Option<VlanId>, IpAddr)>,
 }
@@ -167,7 +174,7 @@ impl<'a> BridgeCheck<'a> {
     fn new(
         ctx: &'a Context,
         host: &'a HostLinks<'a>,
-        bridge: &'a LiveBridge,
+        bridge: &'a BridgeForwardingSnapshot,
         records: &'a [AttachmentRecord],
     ) -> Self {
         let mut recorded_addresses = BTreeSet::new();
@@ -187,7 +194,7 @@ impl<'a> BridgeCheck<'a> {
         }
 
         // A tap leads to a virtual machine, or is an internal port of Open vSwitch.
-        let is_uplink = |port: &&LiveBridgePort| {
+        let is_uplink = |port: &&BridgePortForwardingSnapshot| {
             let link = host.by_name.get(port.name.as_str());
             let kind = link.and_then(|link| link.kind.as_deref());
             !matches!(kind, Some("tun" | "openvswitch"))
@@ -204,7 +211,7 @@ impl<'a> BridgeCheck<'a> {
 
     /// Finds the containers' VLANs that a VLAN interface takes from an uplink. It gets their frames before the bridge
     /// does (`__netif_receive_skb_core` in net/core/dev.c).
-    fn find_taken_vlans(&self) -> Vec<Finding> {
+    fn find_vlans_diverted_by_vlan_links(&self) -> Vec<Finding> {
         // The userspace datapath of Open vSwitch gets a copy of every frame first.
         if self.bridge.link.kind.as_deref() == Some("tun") {
             return Vec::new();
@@ -217,7 +224,7 @@ impl<'a> BridgeCheck<'a> {
 
         let mut findings = Vec::new();
         for uplink in &self.uplinks {
-            for taker in self.host.list_vlan_interfaces(&uplink.name) {
+            for taker in self.host.vlan_links_on_parent(&uplink.name) {
                 let Some((vlan, protocol)) = taker.vlan else {
                     continue;
                 };
@@ -227,12 +234,12 @@ impl<'a> BridgeCheck<'a> {
                         .uplinks
                         .iter()
                         .any(|port| port.name == taker.name && port.carries_vlan(Some(vlan)));
-                if is_tagged_on(uplink, vlan)
+                if port_carries_vlan_tagged(uplink, vlan)
                     && !is_port
                     && protocol == self.bridge.link.vlan_protocol
                     && used_vlans.contains(vlan)
                 {
-                    findings.push(self.describe_taken_vlan(vlan, uplink, taker));
+                    findings.push(self.build_diverted_vlan_finding(vlan, uplink, taker));
                 }
             }
         }
@@ -241,14 +248,14 @@ impl<'a> BridgeCheck<'a> {
 
     /// Finds the host's VLAN interfaces on the bridge whose VLAN the bridge itself lacks, or whose gateway can be
     /// behind no port.
-    fn find_blocked_host_interfaces(
+    fn find_cut_off_host_vlan_interfaces(
         &self,
         own_vlans: &PortVlans,
         records: &[AttachmentRecord],
     ) -> Vec<Finding> {
         let bridge = &self.bridge.link;
         let mut findings = Vec::new();
-        for interface in self.host.list_vlan_interfaces(&bridge.name) {
+        for interface in self.host.vlan_links_on_parent(&bridge.name) {
             let Some((vlan, protocol)) = interface.vlan else {
                 continue;
             };
@@ -270,9 +277,9 @@ impl<'a> BridgeCheck<'a> {
             }
 
             let mut fix = ShellCommand::default();
-            let uplink = self.choose_trunk().filter(|_| !is_carried);
+            let uplink = self.guess_uplink_for_missing_vlan().filter(|_| !is_carried);
             if let Some(uplink) = uplink {
-                fix = fix.and_then(&self.build_vlan_addition(uplink, vlan));
+                fix = fix.and_then(&self.build_add_vlan_to_uplink_command(uplink, vlan));
             }
             if !is_member {
                 fix = fix.and_then(&command!("netpipe vlan add", bridge.name, bridge.name, vlan));
@@ -289,7 +296,12 @@ impl<'a> BridgeCheck<'a> {
         findings
     }
 
-    fn describe_taken_vlan(&self, vlan: VlanId, uplink: &LiveBridgePort, taker: &Link) -> Finding {
+    fn build_diverted_vlan_finding(
+        &self,
+        vlan: VlanId,
+        uplink: &BridgePortForwardingSnapshot,
+        taker: &Link,
+    ) -> Finding {
         let bridge = &self.bridge.link.name;
         let place = if taker.peer_in_other_netns { " in a container" } else { "" };
         let detail = format!(
@@ -311,8 +323,8 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// Finds the VLANs that no uplink carries, although their containers have a gateway outside the host.
-    fn find_lacking_vlans(&self) -> Vec<Finding> {
-        let Some(uplink) = self.choose_trunk() else {
+    fn find_vlans_missing_on_uplinks(&self) -> Vec<Finding> {
+        let Some(uplink) = self.guess_uplink_for_missing_vlan() else {
             return Vec::new();
         };
 
@@ -330,7 +342,9 @@ impl<'a> BridgeCheck<'a> {
 
         let mut findings = BTreeMap::new();
         for (&(vlan, gateway), clients) in &clients_by_gateway {
-            if findings.contains_key(&vlan) || self.may_be_on_host(gateway, vlan, clients) {
+            if findings.contains_key(&vlan)
+                || self.may_gateway_be_on_host_or_guest(gateway, vlan, clients)
+            {
                 continue;
             }
             let detail = format!(
@@ -344,10 +358,11 @@ impl<'a> BridgeCheck<'a> {
                 (None, Some(native)) => {
                     format!("repeat its `netpipe attach` command with --vlan {native} --exact")
                 }
-                (None, None) if uplink.link.is_some() => {
-                    self.build_vlan_addition(uplink, vlan).literal("--pvid --untagged").to_string()
-                }
-                _ => self.build_vlan_addition(uplink, vlan).to_string(),
+                (None, None) if uplink.link.is_some() => self
+                    .build_add_vlan_to_uplink_command(uplink, vlan)
+                    .literal("--pvid --untagged")
+                    .to_string(),
+                _ => self.build_add_vlan_to_uplink_command(uplink, vlan).to_string(),
             };
             findings.insert(vlan, self.finding(vlan, detail, fix));
         }
@@ -355,11 +370,11 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// Returns the uplink to which a further VLAN most likely belongs. A tunnel for one VLAN takes no other.
-    fn choose_trunk(&self) -> Option<&'a LiveBridgePort> {
-        let has_tags = |port: &LiveBridgePort| {
+    fn guess_uplink_for_missing_vlan(&self) -> Option<&'a BridgePortForwardingSnapshot> {
+        let has_tags = |port: &BridgePortForwardingSnapshot| {
             port.vlans.as_ref().is_some_and(|vlans| !vlans.tagged.is_empty())
         };
-        let takes_more_vlans = |port: &&LiveBridgePort| {
+        let takes_more_vlans = |port: &&BridgePortForwardingSnapshot| {
             has_tags(port) || !self.is_tunnel(port) || port.carries_vlan(Some(VlanId::DEFAULT))
         };
         let candidates = self.uplinks.iter().copied().filter(takes_more_vlans);
@@ -367,12 +382,16 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// A tunnel of Open vSwitch has no link.
-    fn is_tunnel(&self, uplink: &LiveBridgePort) -> bool {
+    fn is_tunnel(&self, uplink: &BridgePortForwardingSnapshot) -> bool {
         let link = self.host.by_name.get(uplink.name.as_str());
         link.is_none_or(|link| links::has_owner_mark(link))
     }
 
-    fn build_vlan_addition(&self, uplink: &LiveBridgePort, vlan: VlanId) -> ShellCommand {
+    fn build_add_vlan_to_uplink_command(
+        &self,
+        uplink: &BridgePortForwardingSnapshot,
+        vlan: VlanId,
+    ) -> ShellCommand {
         let is_ovs = uplink.link.is_none();
         if !is_ovs || self.is_tunnel(uplink) {
             // Only the first link of a mesh has the tunnel's name.
@@ -391,10 +410,15 @@ impl<'a> BridgeCheck<'a> {
     }
 
     /// Returns whether the host, or one of its guests in `vlan`, has the address `gateway` or may have it.
-    fn may_be_on_host(&self, gateway: IpAddr, vlan: VlanId, clients: &[&AttachmentRecord]) -> bool {
+    fn may_gateway_be_on_host_or_guest(
+        &self,
+        gateway: IpAddr,
+        vlan: VlanId,
+        clients: &[&AttachmentRecord],
+    ) -> bool {
         let client_ports = clients.iter().filter_map(|record| record.host_ifname.as_ref());
         let client_ports = BTreeSet::from_iter(client_ports.map(IfName::as_str));
-        let may_lead_to_gateway = |port: &&LiveBridgePort| {
+        let may_lead_to_gateway = |port: &&BridgePortForwardingSnapshot| {
             port.vlans.is_some()
                 && port.carries_vlan(Some(vlan))
                 && !client_ports.contains(port.name.as_str())
@@ -407,10 +431,10 @@ impl<'a> BridgeCheck<'a> {
             return true;
         }
 
-        may_guest_have_gateway(self.ctx, self.bridge, &ports, Some(vlan), gateway)
+        may_bridge_guest_own_gateway_ip(self.ctx, self.bridge, &ports, Some(vlan), gateway)
     }
 }
 
-fn is_tagged_on(port: &LiveBridgePort, vlan: VlanId) -> bool {
+fn port_carries_vlan_tagged(port: &BridgePortForwardingSnapshot, vlan: VlanId) -> bool {
     port.vlans.as_ref().is_none_or(|vlans| vlans.tagged.contains(vlan))
 }

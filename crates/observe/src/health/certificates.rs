@@ -56,7 +56,7 @@ impl CertificateFile {
         }
     }
 
-    fn with_remedy(self, remedy: &str) -> Self {
+    fn with_renewal_hint(self, remedy: &str) -> Self {
         Self { remedy: remedy.into(), ..self }
     }
 
@@ -79,7 +79,7 @@ struct ExpiryReport<'f> {
 
 /// Returns at most two findings: one for this host's expired certificate files, and one for files
 /// that expire soon.
-pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
+pub fn check_certificate_files_expiry(ctx: &Context) -> Vec<Finding> {
     let files = read_all_certificate_files(ctx);
     let presented_certs: Vec<_> = files
         .iter()
@@ -189,7 +189,7 @@ fn format_etcd_cert_copy_remedy(membership: &FabricMembership) -> String {
 
 fn read_fabric_cert_files(state_dir: &Path) -> Vec<CertificateFile> {
     let ca = CertificateFile::read(&FabricFileName::Ca.path(state_dir), CertificateRole::Ca);
-    let mut files = vec![ca.with_remedy("on a manager: netpipe fabric rotate-ca")];
+    let mut files = vec![ca.with_renewal_hint("on a manager: netpipe fabric rotate-ca")];
 
     let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and \
                             compare the hosts' clocks";
@@ -198,7 +198,7 @@ fn read_fabric_cert_files(state_dir: &Path) -> Vec<CertificateFile> {
         // Ignore expired host certificates: they are still renewed automatically, and the outage
         // before the renewal has its own finding.
         file.contents.retain(|cert| cert.expires_at >= unix_now_secs());
-        files.push(file.with_remedy(renewal_hint));
+        files.push(file.with_renewal_hint(renewal_hint));
     }
     files
 }

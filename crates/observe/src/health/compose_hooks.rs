@@ -30,8 +30,8 @@ pub(super) fn find_failed_or_unfinished_hooks(
         if !containers.iter().any(is_in_project) {
             continue;
         }
-        findings.extend(find_leftovers(ctx, &record)?);
-        if let Some(run) = find_unfinished_run(&record.hooks, containers) {
+        findings.extend(find_objects_left_by_stale_hooks(ctx, &record)?);
+        if let Some(run) = find_unfinished_sidecar_hook_run(&record.hooks, containers) {
             causes.insert((record.project, run.service.clone()), "its hooks have not finished");
         }
     }
@@ -56,9 +56,12 @@ pub(super) fn find_failed_or_unfinished_hooks(
 
 /// Names what each hook that may be left over has added, with the command that removes it. Later
 /// hooks come first, because they may use the objects of earlier ones.
-fn find_leftovers(ctx: &Context, record: &ProjectHooksRecord) -> Result<Vec<Finding>> {
+fn find_objects_left_by_stale_hooks(
+    ctx: &Context,
+    record: &ProjectHooksRecord,
+) -> Result<Vec<Finding>> {
     let (left_over, mut current): (Vec<_>, Vec<_>) =
-        record.hooks.iter().partition(|hook| hook.may_be_left_over());
+        record.hooks.iter().partition(|hook| hook.is_unconfirmed_by_later_run());
     current.retain(|hook| !hook.expired);
 
     let mut findings = Vec::new();
@@ -95,8 +98,9 @@ fn find_leftovers(ctx: &Context, record: &ProjectHooksRecord) -> Result<Vec<Find
             };
             let name = format!("`{}` of `{}`", link.ifname, link.target);
             if !matches!(hook.request, HookCommand::Shape(_)) {
-                let is_shared =
-                    current.iter().any(|other| other.find_requested_link(&owner).is_some());
+                let is_shared = current
+                    .iter()
+                    .any(|other| other.find_interface_requested_by_hook(&owner).is_some());
                 report(name, command!("netpipe detach", link.target, link.ifname), is_shared);
             } else if attachment.shape.is_some() {
                 let removal = command!("netpipe shape", link.target, link.ifname, "--clear");
@@ -128,13 +132,13 @@ fn read_readable_hook_records(ctx: &Context) -> Result<Vec<ProjectHooksRecord>> 
     Ok(results.into_iter().flatten().collect())
 }
 
-fn is_recording_sidecar(container: &ListedContainer) -> bool {
+fn is_netpipe_sidecar_container(container: &ListedContainer) -> bool {
     container.command.contains("NETPIPE_SIDECAR")
 }
 
 /// Returns whether the container has been running for less than a minute. Its status is then such as
 /// "Up 5 seconds".
-pub(super) fn has_just_started(container: &ListedContainer) -> bool {
+pub(super) fn has_run_for_under_a_minute(container: &ListedContainer) -> bool {
     container.state == "running" && container.status.contains("second")
 }
 
@@ -142,7 +146,7 @@ pub(super) fn has_just_started(container: &ListedContainer) -> bool {
 /// main process exits with 2, or the hook's wrapper kills that process with SIGUSR1 (status 138).
 fn has_failed_hook(container: &ListedContainer) -> bool {
     ["Exited (2)", "Exited (138)"].iter().any(|status| container.status.starts_with(status))
-        && is_recording_sidecar(container)
+        && is_netpipe_sidecar_container(container)
         && !is_one_off(&container.labels)
 }
 
@@ -150,13 +154,13 @@ fn has_failed_hook(container: &ListedContainer) -> bool {
 /// run is unfinished if hooks of an earlier run are still recorded, because a complete run repeats
 /// or undoes them. A sidecar that started less than a minute ago is ignored, because its hooks may
 /// still be running.
-fn find_unfinished_run<'h>(
+fn find_unfinished_sidecar_hook_run<'h>(
     hooks: &'h [RecordedHook],
     containers: &[ListedContainer],
 ) -> Option<&'h SidecarRun> {
     let runs: Vec<_> = hooks
         .iter()
-        .filter(|hook| !hook.expired && !hook.may_be_left_over())
+        .filter(|hook| !hook.expired && !hook.is_unconfirmed_by_later_run())
         .map(|hook| &hook.run)
         .collect();
     for &run in &runs {
@@ -169,9 +173,9 @@ fn find_unfinished_run<'h>(
 
         let is_latest = numbers_of_same_sidecar.iter().all(|number| *number <= run.number);
         let has_earlier_hooks = numbers_of_same_sidecar.iter().any(|number| *number < run.number);
-        let may_be_in_progress = containers
-            .iter()
-            .any(|container| container.id == run.container && has_just_started(container));
+        let may_be_in_progress = containers.iter().any(|container| {
+            container.id == run.container && has_run_for_under_a_minute(container)
+        });
         if is_latest && has_earlier_hooks && !may_be_in_progress {
             return Some(run);
         }
@@ -205,8 +209,8 @@ pub(super) fn list_hook_target_containers(
             .is_some_and(|(project, _)| rebooted_projects.contains(&project));
         // A failed hook stops its sidecar. So assume that a sidecar has recorded all its hooks if
         // it is running, or if the host has rebooted since they were recorded.
-        let has_complete_record =
-            is_recording_sidecar(container) && (container.state == "running" || is_rebooted);
+        let has_complete_record = is_netpipe_sidecar_container(container)
+            && (container.state == "running" || is_rebooted);
         if !has_complete_record {
             names.extend(list_sidecar_depends_on_containers(container).unwrap_or_default());
         }

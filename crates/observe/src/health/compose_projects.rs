@@ -51,16 +51,16 @@ struct NameUsage<'r> {
 }
 
 fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
-    let usage = collect_name_usage(records);
-    let mut findings = find_shared_services(&usage);
+    let usage = index_projects_by_dns_name(records);
+    let mut findings = find_services_spanning_projects(&usage);
     for (&key, projects) in &usage.projects_in_network {
-        findings.extend(check_name_of_several_projects(&usage, key, projects));
+        findings.extend(find_cross_project_dns_name_clash(&usage, key, projects));
     }
-    findings.extend(records.iter().filter_map(check_withheld_names));
+    findings.extend(records.iter().filter_map(find_container_denied_its_dns_name));
     findings
 }
 
-fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
+fn index_projects_by_dns_name(records: &[AttachmentRecord]) -> NameUsage<'_> {
     // Identify the backends of load-balanced services by project and Compose service, not by
     // record. A container with several links in a tenant is recorded as a backend on only one of
     // them.
@@ -92,16 +92,25 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
         // one-off job (`docker compose run`), which belongs to a Compose service but does not
         // answer to its name.
         let answers_to_service_name = !backends.contains(&(project, compose_service))
-            && record.answered_dns_names().contains(&compose_service.to_ascii_lowercase());
+            && record.dns_names_except_withheld().contains(&compose_service.to_ascii_lowercase());
         if answers_to_service_name {
-            usage.add_dns_name(tenant, NameInNetwork { network, name: compose_service }, project);
+            usage.record_project_uses_dns_name(
+                tenant,
+                NameInNetwork { network, name: compose_service },
+                project,
+            );
         }
     }
     usage
 }
 
 impl<'r> NameUsage<'r> {
-    fn add_dns_name(&mut self, tenant: &'r str, key: NameInNetwork<'r>, project: &'r str) {
+    fn record_project_uses_dns_name(
+        &mut self,
+        tenant: &'r str,
+        key: NameInNetwork<'r>,
+        project: &'r str,
+    ) {
         let tenant_key = NameInTenant { tenant, name: key.name };
         self.projects_with_dns_name.entry(tenant_key).or_default().insert(project);
 
@@ -109,11 +118,11 @@ impl<'r> NameUsage<'r> {
     }
 }
 
-fn quote_all(names: &BTreeSet<&str>) -> String {
+fn join_names_in_backticks(names: &BTreeSet<&str>) -> String {
     join_with_commas(names.iter().map(|name| format!("`{}`", escape_and_truncate(name))))
 }
 
-fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
+fn find_services_spanning_projects(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, backing_projects) in &usage.projects_with_backends {
         // Also count the projects that have a container with the service's name, because the
@@ -127,7 +136,7 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
             let NameInTenant { tenant, name } = *key;
             let detail = format!(
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
-                quote_all(&projects)
+                join_names_in_backticks(&projects)
             );
             let finding = FindingCode::NameShared.finding(name, detail);
             findings.push(finding.with_fix(SEPARATE_TENANTS_HINT));
@@ -136,7 +145,7 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     findings
 }
 
-fn check_name_of_several_projects(
+fn find_cross_project_dns_name_clash(
     usage: &NameUsage<'_>,
     key: NameInNetwork<'_>,
     projects: &BTreeSet<&str>,
@@ -152,7 +161,7 @@ fn check_name_of_several_projects(
         return None;
     }
 
-    let owners = quote_all(projects);
+    let owners = join_names_in_backticks(projects);
     let detail = format!(
         "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
     );
@@ -161,7 +170,7 @@ fn check_name_of_several_projects(
 }
 
 /// Returns a finding if a container runs without a name because its start could not be refused.
-fn check_withheld_names(record: &AttachmentRecord) -> Option<Finding> {
+fn find_container_denied_its_dns_name(record: &AttachmentRecord) -> Option<Finding> {
     let name = record.withheld_names.iter().min_by_key(|name| name.len())?;
     let [name, container, host] = [name, &record.owner.target.to_string(), &record.owner.host]
         .map(|text| escape_and_truncate(text));

@@ -39,7 +39,7 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
         let recent_limit_hit =
             RecentLimitHit::from_drop_count(drops_by_uplink.get(uplink.as_str()).copied());
         let limit = managed_networks.max_connections(tenant);
-        findings.extend(check_tenant(ctx, tenant, limit, recent_limit_hit)?);
+        findings.extend(check_tenant_conntrack_limit(ctx, tenant, limit, recent_limit_hit)?);
     }
     Ok(findings)
 }
@@ -66,7 +66,7 @@ impl RecentLimitHit {
     }
 }
 
-fn check_tenant(
+fn check_tenant_conntrack_limit(
     ctx: &Context,
     tenant: &TenantName,
     limit: u32,

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use super::compose_hooks::{
-    find_failed_or_unfinished_hooks, has_just_started, list_hook_target_containers,
+    find_failed_or_unfinished_hooks, has_run_for_under_a_minute, list_hook_target_containers,
 };
 use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
-use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
+use netpipe_attach::disconnected::{self, NetworkEvictionMarker};
 use netpipe_base::{ErrorKind, Result, command};
 use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::ContainerRunState};
 use netpipe_context::Context;
@@ -57,8 +57,9 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             .attachments
             .iter()
             .find_map(|record| probe_and_describe_closed_tcp_port(ctx, record));
-        let seems_fine = runs_steadily(container, &unhealthy) && closed_port.is_none();
-        if !usage.needs_inspection(seems_fine) {
+        let seems_fine =
+            is_healthy_and_not_just_started(container, &unhealthy) && closed_port.is_none();
+        if !usage.should_inspect_container_via_engine(seems_fine) {
             continue;
         }
 
@@ -75,7 +76,11 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                 stopped_names.push(container.name.clone());
             }
             ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
-                findings.extend(disconnected_finding(program, &container.name, &usage));
+                findings.extend(container_without_network_finding(
+                    program,
+                    &container.name,
+                    &usage,
+                ));
             }
             _ => findings.extend(crashed_or_unhealthy_finding(
                 program,
@@ -133,7 +138,7 @@ impl<'a> NetpipeUsage<'a> {
     /// Returns whether the container's details should be requested from the engine. They are needed
     /// for an attached container that does not seem fine, and for a container that is meant to use
     /// netpipe but is not attached.
-    fn needs_inspection(&self, seems_fine: bool) -> bool {
+    fn should_inspect_container_via_engine(&self, seems_fine: bool) -> bool {
         if self.attachments.is_empty() {
             self.network.is_some() || self.has_netpipe_label || self.is_hook_target
         } else {
@@ -142,15 +147,18 @@ impl<'a> NetpipeUsage<'a> {
     }
 }
 
-fn runs_steadily(container: &ListedContainer, unhealthy: &[ListedContainer]) -> bool {
+fn is_healthy_and_not_just_started(
+    container: &ListedContainer,
+    unhealthy: &[ListedContainer],
+) -> bool {
     container.state == "running"
-        && !has_just_started(container)
+        && !has_run_for_under_a_minute(container)
         && unhealthy.iter().all(|other| other.id != container.id)
 }
 
 /// Returns the finding for a running container without any network, if it is known how the container
 /// should be connected.
-fn disconnected_finding(
+fn container_without_network_finding(
     program: EngineProgram,
     name: &str,
     usage: &NetpipeUsage<'_>,
@@ -186,8 +194,8 @@ fn stopped_containers_finding(program: EngineProgram, mut stopped: Vec<String>) 
 /// Finds running targets that netpipe disconnected from a network, and that have not been
 /// reconnected.
 pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
-    let to_finding = |entry: TargetMissingItsNetwork| {
-        let TargetMissingItsNetwork { target, network, reason, .. } = &entry;
+    let to_finding = |entry: NetworkEvictionMarker| {
+        let NetworkEvictionMarker { target, network, reason, .. } = &entry;
         let detail = format!(
             "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
         );
@@ -196,7 +204,9 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
             None => command!("netpipe attach", target, format!("net:{network}")).to_string(),
         };
         let mut fix = format!("add the network again if it is missing, then: {reconnect_command}");
-        if let Some(command) = entry.format_accept_command(&ctx.list_target_interfaces(target)?) {
+        if let Some(command) =
+            entry.format_command_to_dismiss_eviction(&ctx.list_target_interfaces(target)?)
+        {
             fix = format!("{fix}; to accept this: {command}");
         }
 

@@ -34,12 +34,12 @@ impl ProblemDebouncer {
     /// Records the findings of one round of checks; `now` is the time since the first round began.
     /// Returns the pause before the next round, or `None` if the result is final. If the last round
     /// has only problems that are too recent to be confirmed, downgrades them to warnings.
-    pub fn record_check_round(
+    pub fn track_problems_and_choose_retry_delay(
         &mut self,
         findings: &mut [Finding],
         now: Duration,
     ) -> Option<Duration> {
-        let is_incomplete = findings.iter().any(shows_check_could_not_run);
+        let is_incomplete = findings.iter().any(finding_means_check_could_not_run);
         self.rounds += 1;
         let accepts_new_problems = now <= NEW_PROBLEM_WINDOW || self.rounds <= NEW_PROBLEM_ROUNDS;
         // If a check could not run, the round cannot show that a problem has cleared. Keep waiting
@@ -75,7 +75,7 @@ impl ProblemDebouncer {
     }
 }
 
-fn shows_check_could_not_run(finding: &Finding) -> bool {
+fn finding_means_check_could_not_run(finding: &Finding) -> bool {
     matches!(
         finding.code,
         Some(FindingCode::CheckFailed | FindingCode::AgentHangs | FindingCode::EngineDown)
@@ -110,7 +110,10 @@ mod tests {
                 let code = if subject == '?' { FindingCode::CheckFailed } else { code };
                 code.finding(subject, format!("at {second}"))
             }));
-            if debouncer.record_check_round(&mut findings, Duration::from_secs(second)).is_none() {
+            if debouncer
+                .track_problems_and_choose_retry_delay(&mut findings, Duration::from_secs(second))
+                .is_none()
+            {
                 return (second + 1, findings.iter().any(Finding::is_problem));
             }
         }

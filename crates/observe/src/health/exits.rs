@@ -15,7 +15,7 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
         if !routes.is_empty() {
             findings.push(
                 Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {routes}"))
-                    .always_shown(),
+                    .with_shown_even_if_ok(),
             );
         }
 
@@ -26,8 +26,11 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
 
         // A DNS issue is only informational, because the containers may have their own DNS servers.
         if let Some(issue) = report.dns {
-            findings
-                .push(Finding::info(CHECK_NAME, issue.message).with_fix(issue.hint).always_shown());
+            findings.push(
+                Finding::info(CHECK_NAME, issue.message)
+                    .with_fix(issue.hint)
+                    .with_shown_even_if_ok(),
+            );
         }
     }
     Ok(findings)

@@ -11,7 +11,7 @@ const CHECK_NAME: &str = "fabric";
 
 /// Finds reused IP addresses whose traffic with a host is blocked, because that host may not know
 /// yet which container has the address now.
-pub fn find_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_traffic_blocked_by_ip_reuse(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     if ctx.membership.is_none() {
         return Ok(findings);
@@ -37,7 +37,7 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
             1 => format!("only this host, over {}", status.transport),
             count => format!("packets pass to all {count} hosts, over {}", status.transport),
         };
-        findings.push(Finding::ok(CHECK_NAME, detail).always_shown());
+        findings.push(Finding::ok(CHECK_NAME, detail).with_shown_even_if_ok());
     }
     findings.extend_from_slice(&status.warnings);
 

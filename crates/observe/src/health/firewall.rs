@@ -31,25 +31,25 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
     }
     if has_store {
         check_host_ports_and_collect_bridges(ctx, &mut collector, &mut bridges)?;
-        check_tenant_traffic(ctx, &mut collector)?;
-        check_tunnels_and_routes(ctx, &mut collector)?;
+        collect_fabric_and_tenant_blockers(ctx, &mut collector)?;
+        collect_tunnel_and_route_blockers(ctx, &mut collector)?;
     }
     for (name, subnets) in &bridges {
-        check_bridge_and_dhcp(&mut collector, name, subnets)?;
+        collect_bridge_and_dhcp_blockers(&mut collector, name, subnets)?;
     }
     let real_blockers = collector.blockers.clone();
 
     // If the host has no bridge, check a placeholder to see what the firewall would block on a
     // future bridge. Those findings are hidden by default.
     if bridges.is_empty() {
-        check_bridge_and_dhcp(&mut collector, "BRIDGE", &[])?;
+        collect_bridge_and_dhcp_blockers(&mut collector, "BRIDGE", &[])?;
     }
 
     let mut findings = Vec::new();
     for blocker in collector.blockers {
         let is_real = real_blockers.contains(&blocker);
         let finding = FindingCode::FirewallBlocks.finding("", blocker.detail).with_fix(blocker.fix);
-        findings.push(finding.hidden_unless_used(is_real));
+        findings.push(finding.with_hidden_unless_feature_used(is_real));
     }
     if has_store {
         findings.extend(find_taken_service_ports(ctx)?);
@@ -57,7 +57,7 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
     Ok(findings)
 }
 
-fn check_bridge_and_dhcp(
+fn collect_bridge_and_dhcp_blockers(
     collector: &mut FirewallBlockerCollector<'_>,
     name: &str,
     subnets: &[IpNetwork],
@@ -80,7 +80,7 @@ fn check_host_ports_and_collect_bridges(
             let subnets = bridges.entry(record.link.to_string()).or_default();
             subnets.extend(record.static_and_leased_addresses());
         }
-        collector.check_host_inbound_ports(&record)?;
+        collector.collect_rules_blocking_host_inbound_ports(&record)?;
     }
 
     for (_, network) in registry.networks()? {
@@ -91,22 +91,25 @@ fn check_host_ports_and_collect_bridges(
     Ok(())
 }
 
-fn check_tenant_traffic(ctx: &Context, collector: &mut FirewallBlockerCollector<'_>) -> Result<()> {
+fn collect_fabric_and_tenant_blockers(
+    ctx: &Context,
+    collector: &mut FirewallBlockerCollector<'_>,
+) -> Result<()> {
     let is_in_fabric = ctx.membership.is_some();
     if is_in_fabric {
-        collector.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
+        collector.collect_rules_blocking_fabric_hosts(mesh::read_fabric_hosts(ctx)?)?;
     }
 
     let managed_networks = lookup::read_managed_networks(ctx)?;
     for name in managed_networks.networks.keys() {
-        firewall_check::check_outbound_access(collector, &managed_networks, name)?;
+        firewall_check::collect_outbound_firewall_blockers(collector, &managed_networks, name)?;
     }
 
     for record in ctx.registry()?.attachments_publishing_ports()? {
         firewall_check::check_published_ports(collector, &managed_networks, &record)?;
     }
     let service_ports = LocalFabricPorts::read_for_host(ctx)?;
-    firewall_check::check_ports_published_on_all_hosts(
+    firewall_check::collect_blockers_of_fabric_wide_ports(
         collector,
         &managed_networks,
         &service_ports.forwards,
@@ -114,7 +117,7 @@ fn check_tenant_traffic(ctx: &Context, collector: &mut FirewallBlockerCollector<
     Ok(())
 }
 
-fn check_tunnels_and_routes(
+fn collect_tunnel_and_route_blockers(
     ctx: &Context,
     collector: &mut FirewallBlockerCollector<'_>,
 ) -> Result<()> {
@@ -122,13 +125,13 @@ fn check_tunnels_and_routes(
         let name = tunnel.name.as_str();
         collector.check_tunnel(name, &tunnel.encap, &tunnel.peers)?;
         for subnet in &tunnel.routes {
-            collector.check_routed_subnet(name, *subnet)?;
+            collector.collect_rules_blocking_routed_subnet(name, *subnet)?;
         }
     }
 
     for route in direct_route::list_readable_records(ctx)? {
         if route.firewall {
-            collector.check_routed_subnet(route.dev.as_str(), route.subnet)?;
+            collector.collect_rules_blocking_routed_subnet(route.dev.as_str(), route.subnet)?;
         }
     }
     Ok(())

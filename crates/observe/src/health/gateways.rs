@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::thread;
 
 use netpipe_context::Context;
-use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
+use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
@@ -16,7 +16,10 @@ use netpipe_sys::segment_probe::probe_for_arp_reply;
 const MAX_PROBED_PORTS: usize = 64;
 
 /// Gives the containers of Docker's networks their gateways, which Docker sets and only the network's record has.
-pub(super) fn add_docker_gateways(record: &mut AttachmentRecord, networks: &[DockerNetworkRecord]) {
+pub(super) fn fill_in_gateways_from_docker_network(
+    record: &mut AttachmentRecord,
+    networks: &[DockerNetworkRecord],
+) {
     let segment = Segment::new(&record.link, record.access_vlan());
     let addresses = record.static_and_leased_addresses();
     for network in networks {
@@ -38,10 +41,10 @@ pub(super) fn list_gateways(record: &AttachmentRecord) -> BTreeSet<IpAddr> {
 }
 
 /// Returns false only if no guest behind `ports` has `gateway`. Records do not show what a guest configures by itself.
-pub(super) fn may_guest_have_gateway(
+pub(super) fn may_bridge_guest_own_gateway_ip(
     ctx: &Context,
-    bridge: &LiveBridge,
-    ports: &[&LiveBridgePort],
+    bridge: &BridgeForwardingSnapshot,
+    ports: &[&BridgePortForwardingSnapshot],
     vlan: Option<VlanId>,
     gateway: IpAddr,
 ) -> bool {
@@ -59,7 +62,7 @@ pub(super) fn may_guest_have_gateway(
     let interrupt = &ctx.interrupt;
     thread::scope(|scope| {
         let probes = Vec::from_iter(ports.iter().map(|port| {
-            let probe = (bridge.probe_egress(port, vlan), gateway);
+            let probe = (bridge.choose_link_and_tag_for_probe(port, vlan), gateway);
             scope.spawn(move || probe_for_arp_reply(&[probe], None, interrupt))
         }));
         probes.into_iter().any(|probe| !matches!(probe.join(), Ok(Some(false))))

@@ -41,7 +41,7 @@ pub fn check_process_capabilities() -> Vec<Finding> {
     Capability::ALL.into_iter().map(check).collect()
 }
 
-pub fn check_netns_cookie_and_mount() -> Vec<Finding> {
+pub fn check_netns_cookie_support_and_mount() -> Vec<Finding> {
     let cookie = match netns::current_netns_cookie() {
         0 => FindingCode::HostUnusable
             .finding(

@@ -28,11 +28,13 @@ pub fn probe_and_describe_closed_tcp_port(
     }
 
     let container_ip = record.static_and_leased_addresses().first()?.ip();
-    let netns = Netns::open(&ctx.find_netns_path(record.netns_cookie)?).ok()?;
-    netns.run_inside(|| probe_in_current_netns(container_ip, &record.publish, list)).ok()?
+    let netns = Netns::open(&ctx.find_netns_path_by_cookie(record.netns_cookie)?).ok()?;
+    netns
+        .run_inside(|| probe_for_closed_port_in_this_netns(container_ip, &record.publish, list))
+        .ok()?
 }
 
-fn probe_in_current_netns(
+fn probe_for_closed_port_in_this_netns(
     container_ip: IpAddr,
     published: &[PortMapping],
     list: Option<&InboundList>,
@@ -87,7 +89,7 @@ fn find_port_without_listener(
     if listening.is_empty() {
         return None;
     }
-    let port = find_closed_allowed_port(list?, &ports)?;
+    let port = find_acl_port_without_listener(list?, &ports)?;
     Some((port, PortNeed::Allowed))
 }
 
@@ -96,12 +98,14 @@ fn find_port_without_listener(
 /// container port seem swapped.
 fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> Option<u16> {
     let is_closed = |mapping: &&PortMapping| {
-        let has_listener = open_ports.iter().any(|port| forwards_to(mapping, *port));
+        let has_listener =
+            open_ports.iter().any(|port| mapping_covers_container_port(mapping, *port));
         mapping.protocol == PortProtocol::Tcp && !has_listener
     };
     // Detect swapped ports, such as `443:8443` for a program that listens on 443.
     let is_mixed_up = |host_port| {
-        let is_forwarded_to = published.iter().any(|mapping| forwards_to(mapping, host_port));
+        let is_forwarded_to =
+            published.iter().any(|mapping| mapping_covers_container_port(mapping, host_port));
         open_ports.contains(&host_port) && !is_forwarded_to
     };
 
@@ -111,12 +115,12 @@ fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> 
     Some(mapping.container_port)
 }
 
-fn forwards_to(mapping: &PortMapping, container_port: u16) -> bool {
+fn mapping_covers_container_port(mapping: &PortMapping, container_port: u16) -> bool {
     mapping.host_port_for(container_port).is_some()
 }
 
 /// Returns the list's first port if the list allows only TCP ports, and none of them has a listener.
-fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u16> {
+fn find_acl_port_without_listener(list: &InboundList, open_ports: &[u16]) -> Option<u16> {
     // An entry without ports allows all ports.
     if list.entries.iter().any(|entry| entry.ports.is_empty()) {
         return None;

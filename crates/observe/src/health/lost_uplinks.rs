@@ -4,11 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::gateways::{add_docker_gateways, list_gateways, may_guest_have_gateway};
+use super::gateways::{
+    fill_in_gateways_from_docker_network, list_gateways, may_bridge_guest_own_gateway_ip,
+};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _, command, escape_and_truncate};
 use netpipe_context::{Context, links};
-use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
+use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, VlanId};
 use netpipe_sys::addr::InterfaceAddress;
@@ -22,7 +24,7 @@ pub fn find_lost_uplinks(ctx: &Context) -> Result<Vec<Finding>> {
     let docker_networks = ctx.registry()?.docker_networks()?;
     for mut record in ctx.registry()?.attachments()?.records {
         if record.is_docker_endpoint() {
-            add_docker_gateways(&mut record, &docker_networks);
+            fill_in_gateways_from_docker_network(&mut record, &docker_networks);
         }
         if is_on_bridge(&record) || record.nic.is_some() {
             records_by_link.entry(record.link.clone()).or_default().push(record);
@@ -42,26 +44,29 @@ pub fn find_lost_uplinks(ctx: &Context) -> Result<Vec<Finding>> {
         links: host_links.iter().map(|link| (link.name.as_str(), link)).collect(),
         addresses: links::list_addresses(netlink)?,
         gateways: routes.iter().filter_map(|(link, route)| Some((*link, route.gateway?))).collect(),
-        underlays: read_tunnel_underlays(netlink)?,
+        underlays: map_tunnels_to_underlay_ifindex(netlink)?,
     };
     let bridge_names =
         records_by_link.iter().filter(|(_, records)| records.iter().any(is_on_bridge));
-    let bridges =
-        LiveBridge::read_all(ctx, &host_links, &bridge_names.map(|(name, _)| name).collect());
+    let bridges = BridgeForwardingSnapshot::read_all(
+        ctx,
+        &host_links,
+        &bridge_names.map(|(name, _)| name).collect(),
+    );
 
     // The comparison with the records reports a missing bridge or parent.
     let mut findings = Vec::new();
     for (name, records) in &records_by_link {
         if let Some(bridge) = bridges.get(name) {
-            findings.extend(host.check_bridge(ctx, bridge, records));
+            findings.extend(host.find_bridge_uplink_fault(ctx, bridge, records));
         } else if let Some(parent) = host.links.get(name.as_str()) {
-            findings.extend(host.check_parent(parent, records));
+            findings.extend(host.find_dead_parent_nic_fault(parent, records));
         }
     }
     Ok(findings)
 }
 
-fn read_tunnel_underlays(netlink: &mut NetlinkSocket) -> Result<BTreeMap<String, u32>> {
+fn map_tunnels_to_underlay_ifindex(netlink: &mut NetlinkSocket) -> Result<BTreeMap<String, u32>> {
     let mut underlays = BTreeMap::new();
     for tunnel in tunnel::list(netlink).or_fail_with(|| "cannot list tunnels".into())? {
         if let Some(remote) = tunnel.encap.remote
@@ -87,21 +92,26 @@ struct HostView<'a> {
 }
 
 impl HostView<'_> {
-    fn check_parent(&self, parent: &Link, records: &[AttachmentRecord]) -> Option<Finding> {
+    fn find_dead_parent_nic_fault(
+        &self,
+        parent: &Link,
+        records: &[AttachmentRecord],
+    ) -> Option<Finding> {
         if !self.is_dead(parent) {
             return None;
         }
 
         let on_parent = records.iter().filter(|record| record.nic.is_some());
-        let (client, gateway) = *self.list_unrecorded_gateways(on_parent, records).first()?;
+        let (client, gateway) =
+            *self.pair_clients_with_external_gateways(on_parent, records).first()?;
         let (cause, fix) = self.describe_dead_link(parent);
-        Some(build_finding(&parent.name, &cause, client, gateway).with_fix(fix))
+        Some(build_gateway_unreachable_finding(&parent.name, &cause, client, gateway).with_fix(fix))
     }
 
-    fn check_bridge(
+    fn find_bridge_uplink_fault(
         &self,
         ctx: &Context,
-        bridge: &LiveBridge,
+        bridge: &BridgeForwardingSnapshot,
         records: &[AttachmentRecord],
     ) -> Option<Finding> {
         let ports = BTreeMap::from_iter(bridge.ports.iter().map(|port| (port.name.as_str(), port)));
@@ -109,17 +119,17 @@ impl HostView<'_> {
             |record: &AttachmentRecord| ports.get(record.host_ifname.as_ref()?.as_str()).copied();
         let attached =
             BTreeSet::from_iter(records.iter().filter_map(find_port).map(|port| &port.name));
-        let (uplinks, guests): (Vec<_>, Vec<_>) = bridge
-            .ports
-            .iter()
-            .partition(|port| !attached.contains(&port.name) && self.may_lead_outside(port));
-        let rides_on_bridge =
-            |port: &LiveBridgePort| self.underlays.get(&port.name) == Some(&bridge.link.index);
+        let (uplinks, guests): (Vec<_>, Vec<_>) = bridge.ports.iter().partition(|port| {
+            !attached.contains(&port.name) && self.may_bridge_port_lead_off_host(port)
+        });
+        let rides_on_bridge = |port: &BridgePortForwardingSnapshot| {
+            self.underlays.get(&port.name) == Some(&bridge.link.index)
+        };
         let uplinks = Vec::from_iter(uplinks.into_iter().filter(|port| !rides_on_bridge(port)));
 
         let mut clients_by_gateway =
             BTreeMap::<(Option<VlanId>, IpAddr), Vec<&AttachmentRecord>>::new();
-        for (client, gateway) in self.list_unrecorded_gateways(records.iter(), records) {
+        for (client, gateway) in self.pair_clients_with_external_gateways(records.iter(), records) {
             if let Some(port) = find_port(client) {
                 let vlan = port.vlans.as_ref().and_then(|vlans| vlans.pvid);
                 clients_by_gateway.entry((vlan, gateway)).or_default().push(client);
@@ -141,9 +151,15 @@ impl HostView<'_> {
             );
             let mut candidates = guests.clone();
             candidates.retain(|port| port.carries_vlan(vlan) && !client_ports.contains(&port.name));
-            if !may_guest_have_gateway(ctx, bridge, &candidates, vlan, gateway) {
+            if !may_bridge_guest_own_gateway_ip(ctx, bridge, &candidates, vlan, gateway) {
                 return Some(
-                    build_finding(&bridge.link.name, &cause, clients[0], gateway).with_fix(fix),
+                    build_gateway_unreachable_finding(
+                        &bridge.link.name,
+                        &cause,
+                        clients[0],
+                        gateway,
+                    )
+                    .with_fix(fix),
                 );
             }
         }
@@ -151,7 +167,7 @@ impl HostView<'_> {
     }
 
     /// Pairs each of `clients` with those of its gateways that neither the host nor one of `neighbours` has.
-    fn list_unrecorded_gateways<'r>(
+    fn pair_clients_with_external_gateways<'r>(
         &self,
         clients: impl Iterator<Item = &'r AttachmentRecord>,
         neighbours: &[AttachmentRecord],
@@ -177,7 +193,7 @@ impl HostView<'_> {
     }
 
     /// A tap leads to a virtual machine, or is an internal port of Open vSwitch.
-    fn may_lead_outside(&self, port: &LiveBridgePort) -> bool {
+    fn may_bridge_port_lead_off_host(&self, port: &BridgePortForwardingSnapshot) -> bool {
         let kind = self.links.get(port.name.as_str()).and_then(|link| link.kind.as_deref());
         !port.is_container && !matches!(kind, Some("tun" | "openvswitch" | "dummy"))
     }
@@ -186,8 +202,8 @@ impl HostView<'_> {
     /// such as a tunnel, counts as alive.
     fn explain_dead_uplinks(
         &self,
-        bridge: &LiveBridge,
-        uplinks: &[&LiveBridgePort],
+        bridge: &BridgeForwardingSnapshot,
+        uplinks: &[&BridgePortForwardingSnapshot],
         vlan: Option<VlanId>,
     ) -> Option<(String, String)> {
         let mut dead_links = Vec::new();
@@ -202,7 +218,7 @@ impl HostView<'_> {
     /// routes through `gateway` there, or if the bridge is an administrator's and a connected NIC lies unused.
     fn explain_missing_uplink(
         &self,
-        bridge: &LiveBridge,
+        bridge: &BridgeForwardingSnapshot,
         gateway: IpAddr,
     ) -> Option<(String, String)> {
         let name = &bridge.link.name;
@@ -293,7 +309,7 @@ impl HostView<'_> {
     }
 }
 
-fn build_finding(
+fn build_gateway_unreachable_finding(
     subject: &str,
     cause: &str,
     client: &AttachmentRecord,

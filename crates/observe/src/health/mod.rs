@@ -119,9 +119,9 @@ impl HealthReport {
             _ => None,
         };
         let mut finding_groups = vec![fabric_findings, local_results.findings];
-        finding_groups.extend(group_remote_findings(ctx, responses, probed_status));
+        finding_groups.extend(group_remote_findings_by_host(ctx, responses, probed_status));
 
-        let mut findings = merge_finding_groups(finding_groups);
+        let mut findings = concat_findings_dropping_repeats(finding_groups);
         // Whether a silent tunnel is a problem can depend on what the host at its other end
         // reports, so this comes after the merge.
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
@@ -131,13 +131,13 @@ impl HealthReport {
     /// Runs `collect`, and retries for a while if its problems may be due to a new store or to
     /// managers that are becoming voters. `ctx` is rebuilt for each retry, because the store's
     /// addresses may change.
-    pub fn collect_when_settled(
+    pub fn run_checks_until_fabric_settles(
         options: &HostGlobalOptions,
         ctx: &mut Context,
         paths: &SetupPaths,
     ) -> Result<Self> {
-        let retry_timer =
-            (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
+        let retry_timer = (ctx.interrupt)
+            .new_interruptible_retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
         // Repeat the whole report, not only the fabric probe: the agents may restart just after a
         // probe without faults.
         loop {
@@ -158,14 +158,15 @@ impl HealthReport {
 
     /// Repeats the checks until a problem has lasted long enough to count, or all problems have
     /// cleared. Each round rebuilds `ctx`, because a context caches what it has read.
-    pub fn recheck_until_confirmed(
+    pub fn recheck_until_problems_last_or_clear(
         mut self,
         ctx: &mut Context,
         check_scope: HealthCheckScope,
     ) -> Result<Self> {
         let started = Instant::now();
         let mut debouncer = ProblemDebouncer::default();
-        while let Some(pause) = debouncer.record_check_round(&mut self.findings, started.elapsed())
+        while let Some(pause) =
+            debouncer.track_problems_and_choose_retry_delay(&mut self.findings, started.elapsed())
         {
             ctx.interrupt.sleep_for(pause)?;
             *ctx = (ctx.settings).build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
@@ -176,14 +177,14 @@ impl HealthReport {
 
     /// Repeats the checks until their problems are confirmed or have cleared, and returns the root
     /// causes. Meant for long-running programs.
-    pub fn collect_confirmed_findings(
+    pub fn run_checks_for_persistent_findings(
         settings: &ResolvedHostOptions,
         check_scope: HealthCheckScope,
     ) -> Vec<Finding> {
         let ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default());
         let health = ctx.and_then(|mut ctx| {
             Self::collect(&ctx, &SetupPaths::for_this_host(), check_scope)
-                .recheck_until_confirmed(&mut ctx, check_scope)
+                .recheck_until_problems_last_or_clear(&mut ctx, check_scope)
         });
         Finding::from_check_result("host", health.map(|report| report.root_causes()))
     }
@@ -195,7 +196,11 @@ impl HealthReport {
             Self::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::WithoutRecords)
                 .root_causes();
         let format_message = |finding: &Finding| {
-            format!("{}; {}", finding.detail_with_remote_host(&ctx.host), finding.fix_hint())
+            format!(
+                "{}; {}",
+                finding.detail_prefixed_with_remote_host(&ctx.host),
+                finding.fix_hint()
+            )
         };
         findings.iter().filter(|finding| finding.is_problem()).map(format_message).collect()
     }
@@ -259,7 +264,7 @@ fn check_host_and_store_members(
 
 /// Returns the findings of the other hosts, one group for each host. If the hosts could not be
 /// queried, returns a finding for that failure, unless the fabric's status already reports it.
-fn group_remote_findings(
+fn group_remote_findings_by_host(
     ctx: &Context,
     responses: Result<HealthResponses>,
     fabric_status: Option<&FabricStatus>,
@@ -291,7 +296,7 @@ fn group_remote_findings(
 
 /// Concatenates the groups, dropping problems and warnings that an earlier group has already
 /// reported. Within one group, several findings may share an ID.
-fn merge_finding_groups(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
+fn concat_findings_dropping_repeats(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for mut group in groups {
         let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
@@ -319,12 +324,12 @@ fn run_local_checks(
         results.findings.push(FindingCode::StoreFailed.finding_from_error("", &error));
     } else if let Some(error) = ctx.records.outage_error() {
         // In a fabric, the fabric's findings report the outage with a fix. If the store has
-        // answered the fabric's probe, `group_remote_findings` reports the outage instead.
+        // answered the fabric's probe, `group_remote_findings_by_host` reports the outage instead.
         if ctx.membership.is_none() {
             results.findings.push(store_outage_finding(ctx, &error));
         }
     } else {
-        check_shared_state(ctx, &mut results);
+        append_cluster_wide_findings(ctx, &mut results);
     }
     results
 }
@@ -340,7 +345,7 @@ fn store_outage_finding(ctx: &Context, error: &Error) -> Finding {
     FindingCode::StoreFailed.finding("", error.to_string()).with_fix(START_MEMBERS_HINT)
 }
 
-fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
+fn append_cluster_wide_findings(ctx: &Context, results: &mut LocalResults) {
     let service_findings = match AllServicesStatus::read(ctx) {
         Ok(status) => {
             results.services = status;
@@ -355,5 +360,8 @@ fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
         "projects",
         compose_projects::check_service_name_clashes(ctx),
     ));
-    findings.extend(Finding::from_check_result("fabric", fabric::find_ip_reuse_blocks(ctx)));
+    findings.extend(Finding::from_check_result(
+        "fabric",
+        fabric::find_traffic_blocked_by_ip_reuse(ctx),
+    ));
 }

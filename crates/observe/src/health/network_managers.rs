@@ -14,7 +14,7 @@ use netpipe_registry::keys;
 
 const CHECK_NAME: &str = "network manager";
 
-pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_network_manager_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let to_finding = |advice: NetworkManagerAdvice| Finding {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
         ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
@@ -39,7 +39,8 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
         registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
     bridges.retain(|bridge| {
-        bridge.records_bridge_itself() && !bridges_with_moved_addresses.contains(&bridge.name)
+        bridge.has_bridge_config_or_topology()
+            && !bridges_with_moved_addresses.contains(&bridge.name)
     });
     for bridge in &bridges {
         for nic in bridge.config.iter().flat_map(|created| &created.ports) {

@@ -97,7 +97,7 @@ fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding
             let target = &record.owner.target;
             for mapping in record.publish.iter().filter(|mapping| mapping.protocol == protocol) {
                 if mapping.address.is_none() && has_dnat_rule(mapping.host_port) {
-                    findings.push(other_nat_rule_finding(mapping, target));
+                    findings.push(foreign_dnat_on_port_finding(mapping, target));
                 }
                 findings.extend(check_port_bound_by_program(mapping, target, &bound_ports));
             }
@@ -106,7 +106,7 @@ fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding
     Ok(findings)
 }
 
-fn other_nat_rule_finding(mapping: &PortMapping, target: &Target) -> Finding {
+fn foreign_dnat_on_port_finding(mapping: &PortMapping, target: &Target) -> Finding {
     let port = mapping.host_port;
     let protocol = mapping.protocol;
     let detail = format!("another NAT rule may take port {port}/{protocol} from `{target}`");

@@ -149,7 +149,7 @@ pub fn request_health_from_agents(
         started.elapsed() > UNREACHABLE_HOST_TIMEOUT
             && unreachable_hosts.get().is_some_and(|hosts| hosts.contains(host))
     };
-    let encoded_responses = ctx.records.publish_query_and_wait_unless_lost(
+    let encoded_responses = ctx.records.query_hosts_and_await_those_not_lost(
         HostQueryKind::Health,
         &hosts_to_query,
         &ctx.interrupt,
@@ -201,7 +201,7 @@ impl HealthResponses {
             per_host.push(
                 findings
                     .into_iter()
-                    .map(|finding| attribute_to_remote_host(finding, &host))
+                    .map(|finding| tag_finding_with_remote_host(finding, &host))
                     .collect(),
             );
         }
@@ -250,7 +250,7 @@ impl PublishedFindings {
 
 /// Marks a finding as coming from `host`, and adds to the suggested fix that it must be run on that
 /// host.
-fn attribute_to_remote_host(finding: Finding, host: &str) -> Finding {
+fn tag_finding_with_remote_host(finding: Finding, host: &str) -> Finding {
     let remedy = finding.fix_hint();
     // The fix for a tunnel may have to be run at either end, and then already says where.
     let names_its_host =

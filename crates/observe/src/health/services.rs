@@ -24,13 +24,13 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
     let mut findings = Vec::from_iter(services.all.iter().flat_map(failed_backend_findings));
     if findings.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
-        findings.push(Finding::ok(CHECK_NAME, detail).always_shown());
+        findings.push(Finding::ok(CHECK_NAME, detail).with_shown_even_if_ok());
     }
 
     for host in &services.drained {
         let fix = format!(
             "when its maintenance is over: {}",
-            command!("netpipe host drain").operand_with_options(host, &command!("--undo"))
+            command!("netpipe host drain").append_operand_with_options(host, &command!("--undo"))
         );
         let host = escape_and_truncate(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
@@ -42,7 +42,7 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
 /// Finds this host's containers that discovery does not list, although they share a network with a
 /// discovery client.
 pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut clients = ctx.registry()?.attachments_with_listing()?;
+    let mut clients = ctx.registry()?.list_discovery_attachments_of_all_hosts()?;
     clients.retain(|client| client.listing.as_ref().is_some_and(|listing| listing.uses_discovery));
     if clients.is_empty() {
         return Ok(Vec::new());
@@ -68,14 +68,14 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
     let records = ctx.registry()?.attachments()?.records;
     Ok(records
         .iter()
-        .filter(|record| record.is_discovery_candidate())
+        .filter(|record| record.is_engine_container_in_network())
         .filter_map(check_record)
         .take(MAX_UNLISTED_CONTAINERS)
         .collect())
 }
 
 /// Returns the fix for a failed backend, or `None` if the backend's state is not a failure.
-fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<String> {
+fn fix_hint_for_failed_backend(service: &ServiceView, backend: &BackendView) -> Option<String> {
     let host = escape_and_truncate(&backend.host);
     let target = &backend.target;
     match backend.state {
@@ -85,7 +85,7 @@ fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<Strin
         BackendState::Paused => {
             Some(format!("on {host}: {}", command!(backend.program, "unpause", target)))
         }
-        BackendState::Unreachable => Some(service.show_command_hint()),
+        BackendState::Unreachable => Some(service.format_service_show_command()),
         _ => None,
     }
 }
@@ -97,14 +97,16 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let name = &service.name;
     let tenant = &service.tenant;
     let backends = &service.backends;
-    let fix_for = |backend: &BackendView| fix_for_backend(service, backend);
+    let fix_for = |backend: &BackendView| fix_hint_for_failed_backend(service, backend);
 
     let to_finding = |backend: &BackendView| {
         let target = &backend.target;
         let state = backend.state.as_str();
         let detail = format!("backend `{target}` of service `{name}` is {state}");
-        let code = FindingCode::ServiceIdle
-            .replaced_if(backend.state == BackendState::Unhealthy, FindingCode::ContainerUnhealthy);
+        let code = FindingCode::ServiceIdle.pick_other_code_if(
+            backend.state == BackendState::Unhealthy,
+            FindingCode::ContainerUnhealthy,
+        );
         let finding = code.finding(target, detail).with_check_name(CHECK_NAME);
         Some(finding.with_default_host(&backend.host).with_fix(fix_for(backend)?))
     };
@@ -118,9 +120,9 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     // or starting, it is merely idle, which is a warning.
     let (code, fix) = match backends.iter().find_map(fix_for) {
         Some(fix) => (FindingCode::ServiceDown, fix),
-        None if is_drained => (FindingCode::ServiceDown, service.show_command_hint()),
+        None if is_drained => (FindingCode::ServiceDown, service.format_service_show_command()),
         None if backends.is_empty() => (FindingCode::ServiceIdle, START_CONTAINERS_HINT.into()),
-        None => (FindingCode::ServiceIdle, service.show_command_hint()),
+        None => (FindingCode::ServiceIdle, service.format_service_show_command()),
     };
     let problem = no_healthy_backend_message(backends);
     let detail = format!("service `{name}` of tenant `{tenant}` has {problem}");

@@ -79,7 +79,7 @@ fn check_installed_file(check_name: &str, path: &Path) -> Finding {
 
     let detail = if !files::is_writable_only_by_owner(path) {
         format!("other users can write {path_text}")
-    } else if file_overrides_settings(path) {
+    } else if file_passes_global_setting_flags(path) {
         format!("{path_text} has options of its own, which override the settings")
     } else if !program.exists() {
         let program = program.display();
@@ -91,7 +91,7 @@ fn check_installed_file(check_name: &str, path: &Path) -> Finding {
 }
 
 /// Returns whether the file passes an option that belongs in the settings file.
-fn file_overrides_settings(path: &Path) -> bool {
+fn file_passes_global_setting_flags(path: &Path) -> bool {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     ["--kv", "--host-name", "--ovs-db"].iter().any(|flag| text.contains(flag))
 }
@@ -118,7 +118,11 @@ fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Fi
             || is_member_configured
             || unit.as_ref().is_some_and(is_enabled_or_started);
         if is_needed {
-            findings.extend(check_unit(name, &paths.effective_unit_file(name), unit.as_ref()));
+            findings.extend(check_systemd_unit_file_and_state(
+                name,
+                &paths.effective_unit_file(name),
+                unit.as_ref(),
+            ));
         }
     }
     findings
@@ -130,7 +134,11 @@ fn is_enabled_or_started(unit: &UnitStatus) -> bool {
 
 /// Returns at most one finding for a unit. A masked unit is reported first, then a fault in the
 /// unit's file, and then the unit's state. `unit` is `None` if systemd was not queried.
-fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Finding> {
+fn check_systemd_unit_file_and_state(
+    name: &str,
+    path: &Path,
+    unit: Option<&UnitStatus>,
+) -> Option<Finding> {
     // The socket unit names no program, so its file is not checked.
     let file_finding = (name != AGENT_SOCKET_UNIT).then(|| check_installed_file(name, path));
     // If systemd was not asked or does not know the unit, the file is all there is to judge.

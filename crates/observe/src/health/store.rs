@@ -19,7 +19,7 @@ const LOW_DISK_SPACE_BYTES: u64 = 64 << 20;
 /// The free disk space, in bytes, below which a commit to the store may fail.
 const CRITICAL_DISK_SPACE_BYTES: u64 = 1 << 20;
 
-pub fn check_readable(ctx: &Context) -> Finding {
+pub fn check_store_can_be_read(ctx: &Context) -> Finding {
     match ctx.records.check_embedded_store_allowed() {
         Ok(()) => check_shared_store(ctx).unwrap_or_else(|| check_embedded_store(&ctx.state_dir)),
         Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),

@@ -63,10 +63,10 @@ pub fn run_all_checks(
     let is_online = has_store && !ctx.records.is_offline();
 
     let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
-    findings.extend(certificates::check_file_expiry(ctx));
+    findings.extend(certificates::check_certificate_files_expiry(ctx));
     let EngineCheck { finding: engine_finding, reconcile_scope } = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
-    findings.push(engine_finding.always_shown());
+    findings.push(engine_finding.with_shown_even_if_ok());
     findings.extend(setup::check_installed_hooks_and_units(ctx, paths, engine_responds));
     findings.extend(agent::check_agent_and_dns(ctx, paths, has_store));
 
@@ -126,20 +126,20 @@ fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mu
         run("access labels", access_lists::find_ineffective_labels);
     }
     if has_store {
-        run("access labels", access_lists::find_unread_podman_labels);
+        run("access labels", access_lists::find_podman_with_unreadable_labels);
         run("containers", containers::find_disconnected_by_netpipe);
     }
     if is_online && has_dns {
         run("denied traffic", access_lists::find_recent_intra_tenant_denials);
     }
     if has_store {
-        run("network manager", network_managers::check_for_interference);
+        run("network manager", network_managers::find_network_manager_conflicts);
         run("uplinks", uplinks::check_snat_range_route_conflicts);
         run("connections", conntrack::check_table_and_tenant_limits);
     }
     if is_online {
         run("discovery", services::find_containers_not_in_discovery);
-        run("backup", crate::fabric::check_daily_backup);
+        run("backup", crate::fabric::find_daily_backup_failure);
     }
 }
 
@@ -158,10 +158,11 @@ fn check_records_against_kernel(
 
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
     for outcome in &outcomes {
-        if outcome.diff.lines.is_empty() || is_explained_by(earlier_findings, outcome) {
+        if outcome.diff.lines.is_empty() || is_drift_already_in_findings(earlier_findings, outcome)
+        {
             continue;
         }
-        let code = if is_merely_unused(outcome) {
+        let code = if is_harmless_drift(outcome) {
             FindingCode::LinkUnused
         } else {
             FindingCode::LinkDiffers
@@ -171,41 +172,43 @@ fn check_records_against_kernel(
 
     let mut findings = Vec::new();
     for ((_, code), drifted) in drift_by_kind {
-        findings.push(summarise_drift(code, &drifted));
+        findings.push(build_drift_summary_finding(code, &drifted));
     }
     Ok(findings)
 }
 
-fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
+fn attachment_target_of_outcome(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
     Some(&outcome.object.attachment_record()?.owner.target)
 }
 
 /// Returns whether an object's drift is harmless, as that of a stopped or missing container is.
 /// Such a container is taken to have been stopped or removed by a user. A crashed one gets a
 /// finding from the container check, but only if the engine responds.
-fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
+fn is_harmless_drift(outcome: &ObjectReconcileOutcome) -> bool {
     match outcome.diff.remedy {
         Some(DriftRemedy::Start(..)) => true,
         // The fix would be to delete the record, because its target is gone. That is normal for a
         // container, but not for other targets.
-        Some(DriftRemedy::Prune) => matches!(attached_target(outcome), Some(Target::Container(_))),
+        Some(DriftRemedy::Prune) => {
+            matches!(attachment_target_of_outcome(outcome), Some(Target::Container(_)))
+        }
         _ => outcome.is_docker_starting_or_stopping() || outcome.diff.may_be_intentional,
     }
 }
 
 /// Returns whether `findings` has a problem about the object or, for an unused link, about its
 /// container.
-fn is_explained_by(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bool {
+fn is_drift_already_in_findings(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bool {
     let mut subjects = vec![outcome.object.label()];
-    if is_merely_unused(outcome)
-        && let Some(target) = attached_target(outcome)
+    if is_harmless_drift(outcome)
+        && let Some(target) = attachment_target_of_outcome(outcome)
     {
         subjects.push(target.to_string());
     }
     findings.iter().any(|finding| finding.is_problem() && subjects.contains(&finding.subject))
 }
 
-fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
+fn build_drift_summary_finding(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
     let first_drift = drifted[0];
     let label = first_drift.object.label();
     let other_count = drifted.len() - 1;
@@ -222,7 +225,7 @@ fn suggest_drift_fix(outcome: &ObjectReconcileOutcome) -> Option<String> {
     // Suggest repairing only this target: a repair of the whole host would also undo the routes of
     // unrelated VPN containers.
     if *remedy == DriftRemedy::Repair
-        && let Some(target) = attached_target(outcome)
+        && let Some(target) = attachment_target_of_outcome(outcome)
     {
         return Some(format!("`{}` restores it", command!("netpipe check", target, "--repair")));
     }

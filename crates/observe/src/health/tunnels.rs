@@ -14,7 +14,7 @@ use crate::tunnels::{TunnelTopologySnapshot, find_vlan_cut_off_by_stp, probe_for
 use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::bridge::mtu_refit;
-use netpipe_host::loop_detection::LiveBridge;
+use netpipe_host::loop_detection::BridgeForwardingSnapshot;
 use netpipe_host::recorded_loops::{self, RecordedLoop};
 use netpipe_host::{tunnel, vlan};
 use netpipe_plan::loops::fabric_vlan_of;
@@ -28,29 +28,32 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
     let mut recorded_loops = Vec::new();
     if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
         snapshot = TunnelTopologySnapshot::read(ctx)?;
-        recorded_loops = recorded_loops::list_own_loops(ctx)?;
+        recorded_loops = recorded_loops::list_recorded_loops_through_this_host(ctx)?;
     }
-    add_bridges_of_fabric(ctx, &mut snapshot)?;
+    add_fabric_vlan_bridges_to_snapshot(ctx, &mut snapshot)?;
     let mut faults = probe_for_loops_and_broken_tunnels(ctx, &snapshot, recorded_loops);
     // Several remotes of a tunnel, or several tunnels of a bridge, may report the same fault.
     faults.dedup();
 
     let mut findings: Vec<_> = faults.into_iter().map(fault_to_finding).collect();
-    findings.extend(find_tunnels_lowering_bridges(ctx)?);
-    findings.extend(find_unrecorded_vlans(ctx)?);
+    findings.extend(find_tunnels_lowering_bridge_mtu(ctx)?);
+    findings.extend(find_manually_added_port_vlans(ctx)?);
     Ok(findings)
 }
 
 /// Adds the bridges in which the fabric carries a VLAN, where a cable can close a loop.
-fn add_bridges_of_fabric(ctx: &Context, snapshot: &mut TunnelTopologySnapshot) -> Result<()> {
-    if ctx.fabric_overlay().is_none() {
+fn add_fabric_vlan_bridges_to_snapshot(
+    ctx: &Context,
+    snapshot: &mut TunnelTopologySnapshot,
+) -> Result<()> {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(());
     }
-    let networks = ctx.registry()?.readable_networks()?;
+    let networks = ctx.registry()?.list_decodable_networks()?;
     let places = networks.iter().filter_map(|(_, spec)| fabric_vlan_of(spec));
     for name in BTreeSet::from_iter(places.map(|(bridge, _)| bridge)) {
-        if let Some(mut bridge) = LiveBridge::read(ctx, name.as_str()) {
-            bridge.note_fabric_ports(ctx)?;
+        if let Some(mut bridge) = BridgeForwardingSnapshot::read(ctx, name.as_str()) {
+            bridge.tag_fabric_router_ports_in_snapshot(ctx)?;
             snapshot.bridges.insert(name, bridge);
         }
     }
@@ -58,9 +61,9 @@ fn add_bridges_of_fabric(ctx: &Context, snapshot: &mut TunnelTopologySnapshot) -
 }
 
 /// No command plugs such a tunnel in, but it may be older than that check or than its card's MTU.
-fn find_tunnels_lowering_bridges(ctx: &Context) -> Result<Vec<Finding>> {
+fn find_tunnels_lowering_bridge_mtu(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for (tunnel, bridge) in mtu_refit::list_rigid_narrow_tunnels(ctx)? {
+    for (tunnel, bridge) in mtu_refit::list_unfixable_tunnels_lowering_bridge_mtu(ctx)? {
         let name = &tunnel.name;
         let mtu = tunnel.port_mtu();
         let detail =
@@ -91,7 +94,7 @@ fn fault_to_finding(fault: TunnelFault) -> Finding {
 
 /// Finds VLANs that someone has added to a bridge port by hand. They work now, but netpipe cannot
 /// restore them after a reboot.
-fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
+fn find_manually_added_port_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
         // Tagged and untagged VLANs need different commands, so each kind gets its own finding.
@@ -145,7 +148,7 @@ fn probe_for_loops_and_broken_tunnels(
     snapshot: &TunnelTopologySnapshot,
     mut recorded_loops: Vec<RecordedLoop>,
 ) -> Vec<TunnelFault> {
-    let mut probers = snapshot.local_tunnels_per_remote(ctx);
+    let mut probers = snapshot.build_prober_per_tunnel_remote(ctx);
     // Skip the tunnels that are missing or down. The check that compares the records with the
     // kernel reports those.
     probers.retain(is_tunnel_present_and_up);
@@ -156,7 +159,7 @@ fn probe_for_loops_and_broken_tunnels(
         let loop_thread = scope.spawn(|| {
             run_fault_probes_in_threads(&bridges, |bridge| probe_for_loop(bridge, interrupt))
         });
-        let faults = run_fault_probes_in_threads(&probers, probe_remote);
+        let faults = run_fault_probes_in_threads(&probers, probe_tunnel_peer_for_fault);
         (faults, loop_thread.join().unwrap_or_default())
     });
 
@@ -172,7 +175,7 @@ fn probe_for_loops_and_broken_tunnels(
     // The probers of one tunnel are adjacent. Keep one for each tunnel.
     probers.dedup_by_key(|prober| &prober.local_end.record.name);
     for prober in &probers {
-        faults.extend(find_vlan_fault(snapshot, prober));
+        faults.extend(find_tunnel_vlan_blocked_by_stp(snapshot, prober));
     }
     faults
 }
@@ -186,13 +189,13 @@ fn is_tunnel_present_and_up(prober: &TunnelProber<'_>) -> bool {
     }
 }
 
-fn probe_remote(prober: &TunnelProber<'_>) -> Option<TunnelFault> {
+fn probe_tunnel_peer_for_fault(prober: &TunnelProber<'_>) -> Option<TunnelFault> {
     let fault = prober.find_fault()?;
     Some(fault.with_subject(prober.local_end.record.name.as_str()))
 }
 
 /// Returns the first of a tunnel's VLANs that the spanning tree cuts off, which no probe shows.
-fn find_vlan_fault(
+fn find_tunnel_vlan_blocked_by_stp(
     snapshot: &TunnelTopologySnapshot,
     prober: &TunnelProber<'_>,
 ) -> Option<TunnelFault> {
@@ -231,7 +234,7 @@ fn recorded_loop_to_fault(found: RecordedLoop) -> TunnelFault {
         "they form a loop once all of them work"
     };
     TunnelFault::new(format!("{}; {consequence}", found.description), found.hint)
-        .warning_only_if(!found.has_fabric)
+        .with_warning_only_flag(!found.has_fabric)
         .with_subject(&found.bridge)
 }
 

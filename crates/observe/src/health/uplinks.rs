@@ -40,14 +40,17 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let host_addresses =
         Vec::from_iter(links::list_addresses(&mut netlink)?.iter().map(|address| address.ip.ip()));
     let mut findings = find_ip_rules_on_pre_nat_subnets(managed_networks, &rules, &host_addresses);
-    findings.push(check_snat_range(ctx, managed_networks)?);
+    findings.push(check_snat_range_private_and_unrouted(ctx, managed_networks)?);
     Ok(findings)
 }
 
 /// Checks that the SNAT range is private, and that no tenant's SNAT address lies inside one of the
 /// host's routes. Otherwise the tenant would get the packets meant for a real machine with the same
 /// address.
-fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<Finding> {
+fn check_snat_range_private_and_unrouted(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> Result<Finding> {
     let range = managed_networks.snat_range;
     let reset_command = command!(
         "rm",
@@ -106,16 +109,19 @@ fn find_ip_rules_on_pre_nat_subnets(
 
         for rule in rules {
             if let Some(from) = rule.from
-                && is_source_meant_for_network(from, spec, host_addresses)
+                && does_rule_source_target_network(from, spec, host_addresses)
             {
-                let traffic =
-                    TranslatedTraffic::of_tenant(managed_networks, number, from.is_ipv6());
+                let traffic = TranslatedTraffic::post_snat_traffic_of_tenant(
+                    managed_networks,
+                    number,
+                    from.is_ipv6(),
+                );
                 // `rule` is harmless if some rule for the same routing table matches the packets
                 // after NAT.
                 let is_covered =
                     rules.iter().any(|other| other.table == rule.table && traffic.matches(other));
                 if !is_covered {
-                    findings.push(ineffective_rule_finding(rule, from, name, &traffic));
+                    findings.push(ip_rule_missing_snat_traffic_finding(rule, from, name, &traffic));
                 }
             }
         }
@@ -123,7 +129,7 @@ fn find_ip_rules_on_pre_nat_subnets(
     findings
 }
 
-fn is_source_meant_for_network(
+fn does_rule_source_target_network(
     source: IpNetwork,
     spec: &NetworkSpec,
     host_addresses: &[IpAddr],
@@ -140,7 +146,11 @@ struct TranslatedTraffic {
 }
 
 impl TranslatedTraffic {
-    fn of_tenant(managed_networks: &ManagedNetworks, number: u16, ipv6: bool) -> Self {
+    fn post_snat_traffic_of_tenant(
+        managed_networks: &ManagedNetworks,
+        number: u16,
+        ipv6: bool,
+    ) -> Self {
         Self {
             uplink: names::host_uplink_ifname(number).as_str().to_owned(),
             source: managed_networks
@@ -157,7 +167,7 @@ impl TranslatedTraffic {
     }
 }
 
-fn ineffective_rule_finding(
+fn ip_rule_missing_snat_traffic_finding(
     rule: &RoutingRule,
     from: IpNetwork,
     name: &NetworkName,

@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, command, escape_and_truncate};
 use netpipe_context::{Context, links};
-use netpipe_host::loop_detection::LiveBridge;
+use netpipe_host::loop_detection::BridgeForwardingSnapshot;
 use netpipe_plan::router::names;
 use netpipe_spec::NetworkName;
 use netpipe_sys::link::Link;
 
 pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(Vec::new());
     }
     let mut vlans = Vec::new();
-    for (name, spec) in ctx.registry()?.readable_networks()? {
+    for (name, spec) in ctx.registry()?.list_decodable_networks()? {
         if spec.tenant.is_some()
             && !spec.is_carried_by_fabric()
             && let Some((bridge, vlan)) = spec.bridge.zip(spec.vlan)
@@ -30,7 +30,7 @@ pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
 
     let host_links = links::list(&mut ctx.open_host_netlink()?)?;
     let bridge_names = vlans.iter().map(|(_, bridge, _)| bridge).collect();
-    let bridges = LiveBridge::read_all(ctx, &host_links, &bridge_names);
+    let bridges = BridgeForwardingSnapshot::read_all(ctx, &host_links, &bridge_names);
     let by_name = BTreeMap::from_iter(host_links.iter().map(|link| (link.name.as_str(), link)));
     // A tunnel of Open vSwitch has no link.
     let is_alive = |link: Option<&&Link>| link.is_none_or(|link| link.up && link.carrier);

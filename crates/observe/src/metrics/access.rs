@@ -42,7 +42,7 @@ pub(super) fn append_access_list_metrics(
     let mut counts = Vec::new();
     for (&(tenant, list, watch), targets) in &containers {
         let mode = if watch { "watch" } else { "enforce" };
-        let labels = list_labels(tenant, list).with_label("mode", mode);
+        let labels = build_access_list_metric_labels(tenant, list).with_label("mode", mode);
         counts.push((labels, targets.len()));
     }
     if counts.is_empty() {
@@ -57,7 +57,7 @@ pub(super) fn append_access_list_metrics(
     append_deny_counters(ctx, tenants, text);
 }
 
-fn list_labels(tenant: &TenantName, list: AccessDirection) -> MetricLabels {
+fn build_access_list_metric_labels(tenant: &TenantName, list: AccessDirection) -> MetricLabels {
     MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])
 }
 
@@ -72,8 +72,14 @@ fn append_deny_counters(
     let mut watched = Vec::new();
     for tenant in tenants {
         if let Ok(Some(denied)) = access::read_deny_counters(ctx, tenant) {
-            packets.push((list_labels(tenant, AccessDirection::In), denied.inbound));
-            packets.push((list_labels(tenant, AccessDirection::Out), denied.outbound));
+            packets.push((
+                build_access_list_metric_labels(tenant, AccessDirection::In),
+                denied.inbound,
+            ));
+            packets.push((
+                build_access_list_metric_labels(tenant, AccessDirection::Out),
+                denied.outbound,
+            ));
             watched
                 .push((MetricLabels::from_pairs(&[("tenant", tenant.as_str())]), denied.watched));
         }

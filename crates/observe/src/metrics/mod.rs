@@ -26,7 +26,7 @@ pub fn collect_as_prometheus_text(
     files: &Arc<OpenFileCache>,
     with_cadvisor: bool,
 ) -> Result<String> {
-    let stats = StatsSampler::without_rates(ctx, files)?.sample()?;
+    let stats = StatsSampler::new_sampler_without_rates(ctx, files)?.sample()?;
     let mut text = MetricsTextBuilder::default();
     native::append_all_netpipe_metrics(ctx, &stats, &mut text);
     if with_cadvisor {

@@ -126,10 +126,10 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     let networks = network::list(ctx)?;
     // Without the other hosts' addresses, the count of free addresses would be too high, so none is
     // reported.
-    if !knows_addresses_of_all_hosts(ctx) {
+    if !has_ip_allocations_of_all_hosts(ctx) {
         return Ok(());
     }
-    let mut used_ips_by_network = ctx.records.with_allocated_addresses(|allocations| {
+    let mut used_ips_by_network = ctx.records.read_used_ips_via_callback(|allocations| {
         let mut by_network = BTreeMap::<NetworkName, Vec<IpAddr>>::new();
         for (name, _) in &networks {
             by_network.insert(name.clone(), allocations.used_addresses(name).collect());
@@ -146,7 +146,7 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
-        pools.extend(measure_address_pools(name, spec, &used_ips));
+        pools.extend(count_address_pool_usage(name, spec, &used_ips));
     }
 
     let name = "netpipe_network_addresses";
@@ -160,12 +160,12 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
 
 /// Returns whether the store is reachable, or a cache has its records. Otherwise only the local copy
 /// is available, which has just this host's addresses.
-fn knows_addresses_of_all_hosts(ctx: &Context) -> bool {
+fn has_ip_allocations_of_all_hosts(ctx: &Context) -> bool {
     let cache = ctx.records.config().cache.as_ref();
-    !ctx.records.is_offline() || cache.is_some_and(|cache| cache.has_initial_list())
+    !ctx.records.is_offline() || cache.is_some_and(|cache| cache.has_finished_initial_load())
 }
 
-fn measure_address_pools(
+fn count_address_pool_usage(
     name: &NetworkName,
     spec: &NetworkSpec,
     used_ips: &[IpAddr],
@@ -200,7 +200,7 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
     for record in ctx.registry()?.tunnels()?.iter().filter(|record| !record.ovs) {
         // A tunnel can consist of several links, and is up only if all of them are.
         let mut down_count = 0;
-        for link_record in record.per_link_records() {
+        for link_record in record.split_into_record_per_link() {
             let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;
             // The alias shows that the link is netpipe's own, and not another link with the same
             // name.

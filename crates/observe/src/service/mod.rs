@@ -2,7 +2,7 @@
 //! metrics show them.
 //!
 //! The services and the backends' states come from the store. Only a backend's own host knows its
-//! open connections, so `fetch_host_reports` asks for those separately. The field names of the
+//! open connections, so `fetch_connections_and_port_conflicts` asks for those separately. The field names of the
 //! views are the keys of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,7 +194,7 @@ impl AllServicesStatus {
     /// Queries hosts for their connection counts and port conflicts. Only hosts with backends are
     /// queried, unless a port is published on all hosts. Warns about each host that does not
     /// respond, unless the store is offline.
-    pub fn fetch_host_reports(&mut self, ctx: &Context) -> Result<()> {
+    pub fn fetch_connections_and_port_conflicts(&mut self, ctx: &Context) -> Result<()> {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));
         let mut ports = self.all.iter().flat_map(|service| &service.ports);
@@ -210,7 +210,7 @@ impl AllServicesStatus {
         let mut reports = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
-                Some(report) => self.merge_host_report(&host, report),
+                Some(report) => self.merge_connections_and_port_conflicts(&host, report),
                 // During an outage, the other hosts cannot be asked, so a missing report needs no
                 // warning.
                 None if ctx.records.is_offline() => {}
@@ -224,7 +224,11 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
+    fn merge_connections_and_port_conflicts(
+        &mut self,
+        host: &str,
+        mut report: HostConnectionCountsReport,
+    ) {
         // A host can only know the connections of its own backends.
         report.connections.retain(|counts| counts.owner.host == host);
         self.set_connection_counts(&report.connections);
@@ -356,7 +360,7 @@ impl ServiceView {
         }
     }
 
-    pub fn show_command_hint(&self) -> String {
+    pub fn format_service_show_command(&self) -> String {
         let name = &self.name;
         let tenant = &self.tenant;
         command!("netpipe service show", name, "--tenant", tenant).to_string()
@@ -371,7 +375,7 @@ impl BackendView {
     ) -> Self {
         let addresses =
             record.static_and_leased_addresses().iter().map(|address| address.ip()).collect();
-        let lists_ports_here = record.published_ports_service() == Some(service);
+        let lists_ports_here = record.service_owning_published_ports() == Some(service);
         Self {
             target: record.owner.target.to_string(),
             host: record.owner.host.clone(),

@@ -56,7 +56,7 @@ impl ContainerCounterSource {
 /// The counter sources, by `ContainerCounterSource::key`.
 pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
-pub(super) fn find_all_sources(
+pub(super) fn find_counter_sources_of_all_targets(
     ctx: &Context,
     files: &OpenFileCache,
     attachments: &AttachmentsByTarget,

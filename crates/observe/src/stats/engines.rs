@@ -50,7 +50,7 @@ impl EngineInventory {
             cache_file::read_json::<(SystemTime, _, _)>(&path)
         {
             let is_fresh = queried_at.elapsed().is_ok_and(|age| age < CACHE_MAX_AGE);
-            if is_fresh && client.is_unchanged_since(bookmark, interrupt) {
+            if is_fresh && client.has_no_relevant_events_since(bookmark, interrupt) {
                 return Ok(listing);
             }
             let _ = std::fs::remove_file(&path);
@@ -64,13 +64,15 @@ impl EngineInventory {
         let images = images.unwrap_or_default();
         let listing = Self { engine, containers, images };
 
-        if should_cache && let Some(bookmark) = client.find_event_bookmark(queried_at, interrupt) {
+        if should_cache
+            && let Some(bookmark) = client.find_latest_event_as_bookmark(queried_at, interrupt)
+        {
             cache_file::write_json(&path, &(queried_at, bookmark, &listing));
         }
         Ok(listing)
     }
 
-    pub fn images_with_containers(&self) -> Vec<ImageUsage> {
+    pub fn list_images_and_their_containers(&self) -> Vec<ImageUsage> {
         let containers_using = |image: &ListedImage| {
             self.containers
                 .iter()

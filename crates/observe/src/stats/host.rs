@@ -22,7 +22,7 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::mounts;
 
 #[derive(Debug, Serialize)]
-pub struct HostStats {
+pub struct HostResourceUsage {
     pub host: String,
     pub processors: usize,
     /// CPU usage in percent of one processor.
@@ -108,7 +108,7 @@ impl HostCounterSample {
     }
 }
 
-impl HostStats {
+impl HostResourceUsage {
     pub(super) fn new(
         ctx: &Context,
         before: &HostCounterSample,

@@ -74,7 +74,7 @@ impl ContainerInventory {
 
         let unlisted = self.sources.values().filter(|source| !listed_ids.contains(&source.key));
         containers.extend(unlisted.filter_map(|source| {
-            ContainerStats::from_unlisted_target(
+            ContainerStats::from_target_unknown_to_engines(
                 source,
                 &samples_of(&source.key),
                 &self.attachments,
@@ -96,16 +96,16 @@ struct UsageSamplePair<'a> {
 impl UsageSamplePair<'_> {
     /// Returns whether the earlier counters other than CPU time were carried over from an older
     /// sample, and so give no rate.
-    fn is_previous_stale(&self) -> bool {
+    fn is_earlier_sample_carried_over(&self) -> bool {
         self.before.is_some_and(|before| !before.is_detailed)
     }
 
     /// Returns the container's CPU, memory and disk usage, or `None` if its cgroup was not read.
-    fn compute_load(&self) -> Option<ContainerResourceUsage> {
+    fn compute_cpu_memory_disk_usage(&self) -> Option<ContainerResourceUsage> {
         let now = self.now?.usage?;
         let mut before = self.before.and_then(|before| before.usage);
         if let Some(before) = &mut before
-            && self.is_previous_stale()
+            && self.is_earlier_sample_carried_over()
         {
             // The earlier disk counters are too old for a rate, so let the rate be zero.
             before.disk = now.disk;
@@ -119,7 +119,7 @@ impl UsageSamplePair<'_> {
         attachments: &AttachmentsByTarget,
     ) -> Vec<InterfaceStats> {
         let before = match self.before {
-            Some(before) if !self.is_previous_stale() => &before.counters[..],
+            Some(before) if !self.is_earlier_sample_carried_over() => &before.counters[..],
             _ => &[],
         };
         let now = self.now.map_or(&[][..], |now| &now.counters);
@@ -175,7 +175,7 @@ impl ContainerStats {
             created: listed.created,
             engine_networks,
             labels,
-            usage: samples.compute_load(),
+            usage: samples.compute_cpu_memory_disk_usage(),
             cgroup_usage: samples.now.and_then(|now| now.usage),
             cgroup: None,
         }
@@ -197,7 +197,7 @@ impl ContainerStats {
 
     /// Builds the statistics of a namespace, or of a container that no engine lists. Returns `None`
     /// if no name is known for it.
-    fn from_unlisted_target(
+    fn from_target_unknown_to_engines(
         source: &ContainerCounterSource,
         samples: &UsageSamplePair<'_>,
         attachments: &AttachmentsByTarget,
@@ -208,14 +208,14 @@ impl ContainerStats {
             ports: attachments.merge_published_ports(&target, Vec::new()),
             target,
             state: "running".into(),
-            usage: samples.compute_load(),
+            usage: samples.compute_cpu_memory_disk_usage(),
             cgroup_usage: samples.now.and_then(|now| now.usage),
             cgroup: source.cgroup.clone(),
             ..Self::default()
         })
     }
 
-    pub(super) fn has_id_prefix(&self, prefix: &str) -> bool {
+    pub(super) fn container_id_starts_with(&self, prefix: &str) -> bool {
         self.id.as_ref().is_some_and(|id| id.starts_with(prefix))
     }
 }

@@ -14,7 +14,7 @@ mod parallel;
 mod sampler;
 mod snapshot;
 
-pub use host::{FilesystemStats, HostMemoryStats, HostStats};
+pub use host::{FilesystemStats, HostMemoryStats, HostResourceUsage};
 pub use sampler::StatsSampler;
 
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ pub struct StatsReport {
     pub seconds: f64,
     /// The host's own usage. `None` if the user asked for particular containers.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub host: Option<HostStats>,
+    pub host: Option<HostResourceUsage>,
     /// The engines' images, which `netpipe stats` lists if the user named no containers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<ImageUsage>,

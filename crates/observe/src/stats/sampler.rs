@@ -15,7 +15,7 @@ use super::engines::{self, EngineInventory};
 use super::inventory::ContainerInventory;
 use super::snapshot::CounterSnapshot;
 use super::{
-    ContainerStats, HostStats, MIN_SAMPLE_INTERVAL, SamplingMode, StatsReport, last_sample,
+    ContainerStats, HostResourceUsage, MIN_SAMPLE_INTERVAL, SamplingMode, StatsReport, last_sample,
 };
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_context::Context;
@@ -76,7 +76,7 @@ impl<'a> StatsSampler<'a> {
 
     /// Creates a sampler for use every second. The sampler reads the engines and the records again
     /// only after a link has changed, or after `INVENTORY_MAX_AGE`.
-    pub fn with_inventory_cache(ctx: &'a Context) -> Result<Self> {
+    pub fn new_sampler_with_inventory_cache(ctx: &'a Context) -> Result<Self> {
         let events =
             LinkMonitor::subscribe().or_fail_with(|| "cannot subscribe to link events".into())?;
         let cache = Some(InventoryCache { events, inventory: None });
@@ -88,7 +88,7 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    pub fn without_rates(ctx: &'a Context, files: &Arc<OpenFileCache>) -> Result<Self> {
+    pub fn new_sampler_without_rates(ctx: &'a Context, files: &Arc<OpenFileCache>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
             mode: SamplingMode::Metrics,
@@ -98,7 +98,7 @@ impl<'a> StatsSampler<'a> {
 
     /// Limits the reading of all counters to `containers` and to newly started containers; the
     /// others report only processor time. `None` reads all counters of all containers.
-    pub fn set_detailed_containers(&mut self, containers: Option<HashSet<String>>) {
+    pub fn limit_full_sampling_to_containers(&mut self, containers: Option<HashSet<String>>) {
         self.detailed_containers = containers;
     }
 
@@ -109,16 +109,16 @@ impl<'a> StatsSampler<'a> {
     pub fn sample(&mut self) -> Result<StatsReport> {
         // First get the inventory. Collecting a new one may yield a snapshot on the side, which
         // saves reading the counters again.
-        let cached = self.take_cached_inventory()?;
+        let cached = self.take_cached_inventory_if_fresh()?;
         self.queried_engines = cached.is_none();
         let (timed_inventory, early_snapshot) = match cached {
             Some(cached) => (cached, None),
-            None => self.collect_inventory_and_sample_early()?,
+            None => self.list_containers_while_sampling()?,
         };
 
         let mut snapshot = match early_snapshot {
             Some(snapshot) => snapshot,
-            None => self.read_counters(&timed_inventory.inventory)?,
+            None => self.wait_min_interval_and_read_counters(&timed_inventory.inventory)?,
         };
         // A container that was not read in detail keeps its other counters from the previous
         // sample.
@@ -145,7 +145,10 @@ impl<'a> StatsSampler<'a> {
 
     /// Reads the counters of all containers, after waiting until `MIN_SAMPLE_INTERVAL` has passed
     /// since the previous sample.
-    fn read_counters(&self, inventory: &ContainerInventory) -> Result<CounterSnapshot> {
+    fn wait_min_interval_and_read_counters(
+        &self,
+        inventory: &ContainerInventory,
+    ) -> Result<CounterSnapshot> {
         if let Some(elapsed) = self.time_since_previous_sample()
             && let Some(remaining) = MIN_SAMPLE_INTERVAL.checked_sub(elapsed)
         {
@@ -156,7 +159,8 @@ impl<'a> StatsSampler<'a> {
         let previous = self.previous.as_ref();
         // `key` identifies a container's source. A container that the previous sample did not have
         // is read in full, because it has no counters to carry over.
-        let is_new = |key: &str| previous.is_some_and(|previous| !previous.contains_source(key));
+        let is_new =
+            |key: &str| previous.is_some_and(|previous| !previous.has_sample_of_container(key));
         let is_detailed = |key: &str| {
             let Some(names) = detailed else {
                 return true;
@@ -171,7 +175,7 @@ impl<'a> StatsSampler<'a> {
         Ok(CounterSnapshot::read(&inventory.sources, controllers, mode, &self.files, &is_detailed))
     }
 
-    fn take_cached_inventory(&mut self) -> Result<Option<TimedInventory>> {
+    fn take_cached_inventory_if_fresh(&mut self) -> Result<Option<TimedInventory>> {
         let Some(cache) = &mut self.inventory_cache else {
             return Ok(None);
         };
@@ -194,7 +198,7 @@ impl<'a> StatsSampler<'a> {
 
     /// Finds the running containers. To save time, reads the counters while the engines are queried,
     /// and also returns that sample if the report can use it.
-    fn collect_inventory_and_sample_early(
+    fn list_containers_while_sampling(
         &mut self,
     ) -> Result<(TimedInventory, Option<CounterSnapshot>)> {
         let collected_at = Instant::now();
@@ -207,7 +211,11 @@ impl<'a> StatsSampler<'a> {
             // The engines are now answering in other threads. Meanwhile, find the sources without
             // their help.
             let attachments = AttachmentsByTarget::read(self.ctx);
-            let sources = counter_sources::find_all_sources(self.ctx, &self.files, &attachments)?;
+            let sources = counter_sources::find_counter_sources_of_all_targets(
+                self.ctx,
+                &self.files,
+                &attachments,
+            )?;
             self.close_files_of_removed_cgroups(&sources);
 
             let needs_baseline = self.previous.is_none() && self.mode != SamplingMode::Metrics;
@@ -230,7 +238,7 @@ impl<'a> StatsSampler<'a> {
             sources.values().filter_map(|source| source.cgroup.as_ref()?.file_name()).collect();
         let is_live =
             |path: &Path| path.file_name().is_some_and(|name| live_cgroup_names.contains(name));
-        self.files.retain_directories(is_live);
+        self.files.evict_files_of_unwanted_directories(is_live);
     }
 
     /// Sets `previous` for the first report. If the last command saved a usable sample, that is the
@@ -262,7 +270,7 @@ impl<'a> StatsSampler<'a> {
         (is_due && self.detailed_containers.is_none()).then(|| self.read_all_counters(sources))
     }
 
-    /// Reads every counter at once. Unlike `read_counters`, does not wait, and needs no inventory.
+    /// Reads every counter at once. Unlike `wait_min_interval_and_read_counters`, does not wait, and needs no inventory.
     fn read_all_counters(&self, sources: &CounterSourcesByContainer) -> CounterSnapshot {
         let is_detailed = |_key: &str| true;
         CounterSnapshot::read(sources, &self.controllers, self.mode, &self.files, &is_detailed)
@@ -280,7 +288,10 @@ impl<'a> StatsSampler<'a> {
         for requested in self.targets.iter().map(ToString::to_string) {
             if containers.iter().any(|container| container.target == requested) {
                 names.push(requested);
-            } else if containers.iter().any(|container| container.has_id_prefix(&requested)) {
+            } else if containers
+                .iter()
+                .any(|container| container.container_id_starts_with(&requested))
+            {
                 id_prefixes.push(requested);
             } else {
                 let error = Error::not_found(format!("no such running container: {requested}"));
@@ -290,7 +301,7 @@ impl<'a> StatsSampler<'a> {
 
         containers.retain(|container| {
             names.contains(&container.target)
-                || id_prefixes.iter().any(|id| container.has_id_prefix(id))
+                || id_prefixes.iter().any(|id| container.container_id_starts_with(id))
         });
         Ok(containers)
     }
@@ -308,7 +319,13 @@ impl<'a> StatsSampler<'a> {
         }
 
         let host = if self.targets.is_empty() {
-            Some(HostStats::new(self.ctx, &before.host, &snapshot.host, seconds, self.mode)?)
+            Some(HostResourceUsage::new(
+                self.ctx,
+                &before.host,
+                &snapshot.host,
+                seconds,
+                self.mode,
+            )?)
         } else {
             None
         };
@@ -319,7 +336,7 @@ impl<'a> StatsSampler<'a> {
             images: inventory
                 .listings
                 .iter()
-                .flat_map(EngineInventory::images_with_containers)
+                .flat_map(EngineInventory::list_images_and_their_containers)
                 .collect(),
             containers,
         })

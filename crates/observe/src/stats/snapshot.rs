@@ -63,7 +63,7 @@ impl CounterSnapshot {
         Self { containers: samples.into_iter().collect(), host, taken_at }
     }
 
-    pub fn contains_source(&self, key: &str) -> bool {
+    pub fn has_sample_of_container(&self, key: &str) -> bool {
         self.containers.contains_key(key)
     }
 

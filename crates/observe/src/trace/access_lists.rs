@@ -100,7 +100,7 @@ impl<'a> PathWalker<'a> {
                 {
                     checks.push(new_check(
                         destination,
-                        attachments.client_by_address(tenant, source_ip),
+                        attachments.build_inbound_client_from_ip(tenant, source_ip),
                     ));
                 }
                 return AccessListsOnPath { checks };
@@ -118,14 +118,14 @@ impl<'a> PathWalker<'a> {
         }
 
         if let Some((record, inner)) = published {
-            checks.extend(self.find_list_behind_local_port(
+            checks.extend(self.find_acl_behind_local_published_port(
                 record,
                 source_ip,
                 inner,
                 &lan_addresses,
             ));
         } else if let Some(port) = port {
-            checks.extend(self.find_list_behind_remote_port(port));
+            checks.extend(self.find_acl_behind_remote_published_port(port));
         }
         AccessListsOnPath { checks }
     }
@@ -151,7 +151,7 @@ impl<'a> PathWalker<'a> {
 
     /// Finds the inbound list behind a published port of this host. `inner` is the container's
     /// address and port.
-    fn find_list_behind_local_port(
+    fn find_acl_behind_local_published_port(
         &self,
         record: &AttachmentRecord,
         source: IpAddr,
@@ -177,12 +177,12 @@ impl<'a> PathWalker<'a> {
 
         let attachment =
             topology.tenant_attachments.find_by_address(record.tenant.as_ref()?, inner.ip())?;
-        Some(build_published_port_check(attachment, client, inner, lan))
+        Some(build_acl_query_for_published_port(attachment, client, inner, lan))
     }
 
     /// Finds the access list behind a port that another host of the fabric publishes. The other
     /// host sees this host as the client.
-    fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
+    fn find_acl_behind_remote_published_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
         let topology = self.topology;
         let destination_ip = self.address;
         let (host, tunnel_endpoint) = self.find_other_fabric_host_at_destination()?;
@@ -196,14 +196,14 @@ impl<'a> PathWalker<'a> {
                 && let Some(inner) = attachment_dnat_address(&attachment.record, outer)
             {
                 let lan = HostLanAddresses::new(tunnel_endpoint.subnets);
-                return Some(build_published_port_check(attachment, client, inner, &lan));
+                return Some(build_acl_query_for_published_port(attachment, client, inner, &lan));
             }
         }
         None
     }
 
     fn find_other_fabric_host_at_destination(&self) -> Option<(String, VtepRecord)> {
-        let is_in_fabric = self.ctx.fabric_overlay().is_some();
+        let is_in_fabric = self.ctx.local_fabric_overlay_config().is_some();
         if !is_in_fabric {
             return None;
         }
@@ -232,14 +232,14 @@ struct AccessListCheck<'a> {
 
 impl AccessListCheck<'_> {
     fn verdict(&self) -> AccessVerdict {
-        self.attachment.verdict_for(&self.peer, self.traffic)
+        self.attachment.access_list_verdict_for_traffic(&self.peer, self.traffic)
     }
 
     /// Names the list for messages, and says if it is the network's default or was narrowed by the
     /// image's labels.
-    fn describe_list(&self) -> String {
+    fn format_access_list_name(&self) -> String {
         let attachment = self.attachment;
-        let origin = self.describe_list_origin();
+        let origin = self.format_access_list_origin_remark();
         format!(
             "the list `{}` of `{}` on host `{}`{}",
             self.peer.direction().as_str(),
@@ -250,7 +250,7 @@ impl AccessListCheck<'_> {
     }
 
     /// Returns a remark if the effective list differs from the container's own list.
-    fn describe_list_origin(&self) -> Option<String> {
+    fn format_access_list_origin_remark(&self) -> Option<String> {
         let attachment = self.attachment;
         let name = attachment.record.network.as_ref()?;
         let direction = self.peer.direction();
@@ -258,8 +258,8 @@ impl AccessListCheck<'_> {
             inbound: attachment.inbound.clone(),
             outbound: attachment.outbound.clone(),
         };
-        if list_text(&attachment.record.own_access_lists(), direction)
-            == list_text(&effective_lists, direction)
+        if format_access_list_of_direction(&attachment.record.own_access_lists(), direction)
+            == format_access_list_of_direction(&effective_lists, direction)
         {
             return None;
         }
@@ -269,7 +269,12 @@ impl AccessListCheck<'_> {
             AccessDirection::Out => attachment.record.outbound.is_some(),
         };
         let is_narrowed_in_vlan = attachment.record.router_port.is_none()
-            && attachment.record.own_access_lists().without_image_lists().outbound.is_some();
+            && attachment
+                .record
+                .own_access_lists()
+                .without_lists_from_image_labels()
+                .outbound
+                .is_some();
         Some(if is_narrowed_in_vlan {
             format!(" (in a VLAN, it only narrows the list of network `{name}`)")
         } else if has_own_list {
@@ -282,10 +287,10 @@ impl AccessListCheck<'_> {
     fn describe_peer(&self) -> String {
         match &self.peer {
             FlowPeer::Client(client) => {
-                format!("from `{}`", client.preferred_source())
+                format!("from `{}`", client.client_name_or_address_for_new_entry())
             }
             FlowPeer::Destination(to) => {
-                format!("to `{}`", join_with_commas(to.preferred_destinations()))
+                format!("to `{}`", join_with_commas(to.dns_names_or_address_for_new_entries()))
             }
         }
     }
@@ -295,7 +300,7 @@ impl AccessListCheck<'_> {
             TrafficProtocolPort::Ping => "pings".to_owned(),
             port => format!("port {port}"),
         };
-        let list = self.describe_list();
+        let list = self.format_access_list_name();
         let peer = self.describe_peer();
         format!("{list} has no entry for {traffic} {peer}")
     }
@@ -325,7 +330,7 @@ impl AccessListCheck<'_> {
 
     /// Returns whether this is an outbound list with DNS names. For such a list, the kernel also
     /// allows the addresses that the names have resolved to, which the records do not show.
-    fn has_dns_names(&self) -> bool {
+    fn is_outbound_list_with_dns_names(&self) -> bool {
         let mut domains = self.attachment.outbound.iter().flat_map(|list| list.domains());
         self.peer.direction() == AccessDirection::Out && domains.next().is_some()
     }
@@ -342,7 +347,10 @@ impl AccessListCheck<'_> {
             ))
         // The recorded list denies the traffic, yet the probes passed, so the rules in the kernel
         // are out of date. A list with DNS names may allow addresses that the records do not show.
-        } else if verdict == AccessVerdict::Denied && has_passed && !self.has_dns_names() {
+        } else if verdict == AccessVerdict::Denied
+            && has_passed
+            && !self.is_outbound_list_with_dns_names()
+        {
             Some(format!(
                 "{}, but the packets have passed; on that host, run: netpipe check --repair",
                 self.missing_entry_message()
@@ -350,7 +358,7 @@ impl AccessListCheck<'_> {
         } else if self.traffic == TrafficProtocolPort::Ping {
             self.note_on_restricted_ports()
         } else if verdict == AccessVerdict::Allowed {
-            self.note_on_refused_name()
+            self.note_on_refused_dns_lookup()
         } else {
             None
         }
@@ -360,27 +368,29 @@ impl AccessListCheck<'_> {
     fn note_on_restricted_ports(&self) -> Option<String> {
         let ports = self.ports_allowed_for_peer().filter(|ports| !ports.is_empty())?;
         let ports = join_with_commas(ports);
-        let list = self.describe_list();
+        let list = self.format_access_list_name();
         let peer = self.describe_peer();
         Some(format!("only pings were sent; {list} has only these ports {peer}: {ports}"))
     }
 
-    fn note_on_refused_name(&self) -> Option<String> {
+    fn note_on_refused_dns_lookup(&self) -> Option<String> {
         // The list may allow the connection by its address, and still refuse the DNS lookup of the
         // destination's name.
         let is_named = matches!(&self.peer, FlowPeer::Destination(to) if !to.names.is_empty());
-        let lookup_verdict = self.attachment.verdict_for(&self.peer, TrafficProtocolPort::Lookup);
+        let lookup_verdict = self
+            .attachment
+            .access_list_verdict_for_traffic(&self.peer, TrafficProtocolPort::Lookup);
         if !is_named || lookup_verdict != AccessVerdict::Denied {
             return None;
         }
-        let list = self.describe_list();
+        let list = self.format_access_list_name();
         Some(format!("{list} allows the address, but not the name"))
     }
 
     /// Returns an entry for each probe that this access list will log, so that `netpipe denied` can
     /// recognise the probes. Pings are included in addition to the traced traffic, unless an access
     /// list denies the path (`is_denied`).
-    fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
+    fn predict_logged_trace_probes(&self, is_denied: bool) -> Vec<SentTraceProbe> {
         let mut probes = vec![self.traffic];
         if !is_denied && self.traffic != TrafficProtocolPort::Ping {
             probes.push(TrafficProtocolPort::Ping);
@@ -388,7 +398,7 @@ impl AccessListCheck<'_> {
 
         let mut entries = Vec::new();
         for traffic in probes {
-            if let Some(packets) = self.max_logged_packets(traffic) {
+            if let Some(packets) = self.max_logged_packets_of_probe(traffic) {
                 entries.push(SentTraceProbe {
                     tenant: self.attachment.tenant.clone(),
                     from: self.source,
@@ -403,9 +413,9 @@ impl AccessListCheck<'_> {
     }
 
     /// Returns how many packets of a probe the list may log, or `None` if it allows the probe.
-    fn max_logged_packets(&self, traffic: TrafficProtocolPort) -> Option<u64> {
+    fn max_logged_packets_of_probe(&self, traffic: TrafficProtocolPort) -> Option<u64> {
         let is_ping = traffic == TrafficProtocolPort::Ping;
-        Some(match self.attachment.verdict_for(&self.peer, traffic) {
+        Some(match self.attachment.access_list_verdict_for_traffic(&self.peer, traffic) {
             AccessVerdict::Allowed => return None,
             // A watched ping is answered, and the replies may be logged too.
             AccessVerdict::Watched if is_ping => 2 * reachability::ECHO_ATTEMPTS,
@@ -419,8 +429,11 @@ impl AccessListCheck<'_> {
     }
 }
 
-fn list_text(lists: &AccessLists, direction: AccessDirection) -> Option<String> {
-    let [(_, inbound), (_, outbound)] = lists.text_by_direction();
+fn format_access_list_of_direction(
+    lists: &AccessLists,
+    direction: AccessDirection,
+) -> Option<String> {
+    let [(_, inbound), (_, outbound)] = lists.format_access_list_per_direction();
     match direction {
         AccessDirection::In => inbound,
         AccessDirection::Out => outbound,
@@ -435,23 +448,23 @@ pub(super) struct AccessListsOnPath<'a> {
 }
 
 impl<'a> AccessListsOnPath<'a> {
-    fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
+    fn first_access_list_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
         self.checks.iter().find(|check| check.verdict() == state)
     }
 
-    pub fn first_denial(&self) -> Option<Blockage> {
-        let check = self.first_with_verdict(AccessVerdict::Denied)?;
+    pub fn blockage_of_first_denying_list(&self) -> Option<Blockage> {
+        let check = self.first_access_list_with_verdict(AccessVerdict::Denied)?;
         let entry = check.peer.format_allow_entry(check.traffic);
         let hint = format!("to allow that, add this entry to the list: {entry}");
         let at = format!("router of {}", check.attachment.tenant);
-        Some(Blockage::new(at, check.missing_entry_message(), hint).with_final_hint())
+        Some(Blockage::new(at, check.missing_entry_message(), hint).with_hint_marked_final())
     }
 
     /// Returns whether all access lists on the path let pings pass. For example, an outbound entry
     /// that names a port does not allow pings.
-    pub fn allow_pings(&self) -> bool {
+    pub fn do_all_lists_allow_pings(&self) -> bool {
         let denies = |check: &AccessListCheck<'_>| {
-            check.attachment.verdict_for(&check.peer, TrafficProtocolPort::Ping)
+            check.attachment.access_list_verdict_for_traffic(&check.peer, TrafficProtocolPort::Ping)
                 == AccessVerdict::Denied
         };
         !self.checks.iter().any(denies)
@@ -461,10 +474,17 @@ impl<'a> AccessListsOnPath<'a> {
     /// list that denied the connection is used, or else the first list that only logged it because
     /// of `watch`. If the probes got through (`has_passed`), only lists with `watch` are
     /// considered.
-    pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
-        let denying =
-            if has_passed { None } else { self.first_with_verdict(AccessVerdict::Denied) };
-        let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
+    pub fn find_allow_entry_needed_for_traffic(
+        &self,
+        has_passed: bool,
+    ) -> Option<MissingAccessEntry> {
+        let denying = if has_passed {
+            None
+        } else {
+            self.first_access_list_with_verdict(AccessVerdict::Denied)
+        };
+        let check =
+            denying.or_else(|| self.first_access_list_with_verdict(AccessVerdict::Watched))?;
         Some(MissingAccessEntry {
             list: check.peer.direction(),
             of: check.attachment.label.clone(),
@@ -479,7 +499,7 @@ impl<'a> AccessListsOnPath<'a> {
             self.checks.iter().filter_map(|check| check.explanatory_note(has_passed)),
         );
         if !has_passed
-            && self.checks.iter().any(AccessListCheck::has_dns_names)
+            && self.checks.iter().any(AccessListCheck::is_outbound_list_with_dns_names)
             && !is_dns_enabled_on_host(ctx)
         {
             notes.push(
@@ -493,9 +513,9 @@ impl<'a> AccessListsOnPath<'a> {
     /// traffic.
     pub fn append_to_probe_log(&self, topology: &HostTopology<'_>) {
         let mut probes = Vec::new();
-        let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
+        let is_denied = self.first_access_list_with_verdict(AccessVerdict::Denied).is_some();
         for check in &self.checks {
-            probes.extend(check.probe_log_entries(is_denied));
+            probes.extend(check.predict_logged_trace_probes(is_denied));
             // The lists behind a denial never see the probes.
             if check.verdict() == AccessVerdict::Denied {
                 break;
@@ -507,7 +527,7 @@ impl<'a> AccessListsOnPath<'a> {
 
 /// Describes a connection from the outside address `client` through a published port, as the list
 /// of the container at `inner` sees it.
-fn build_published_port_check<'a>(
+fn build_acl_query_for_published_port<'a>(
     attachment: &'a AttachmentAccessProfile,
     client: IpAddr,
     inner: SocketAddr,
@@ -515,7 +535,10 @@ fn build_published_port_check<'a>(
 ) -> AccessListCheck<'a> {
     AccessListCheck {
         attachment,
-        peer: FlowPeer::external_client(client, &ExternalClientZone::all_containing(lan, client)),
+        peer: FlowPeer::external_client(
+            client,
+            &ExternalClientZone::zones_containing_client_ip(lan, client),
+        ),
         source: client,
         destination: inner.ip(),
         traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),
@@ -532,7 +555,7 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 /// Resolves a name from the source's outbound list through the tenant's DNS server, as the source
 /// would: only a lookup at that server opens the name's addresses in the firewall. Returns an empty
 /// list if the name is not in the outbound list, or the lookup fails.
-pub(super) fn resolve_listed_name_via_tenant_dns(
+pub(super) fn resolve_allowed_name_via_tenant_dns(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,

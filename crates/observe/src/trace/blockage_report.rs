@@ -10,15 +10,16 @@ use netpipe_base::command;
 use netpipe_spec::Target;
 
 impl PathWalker<'_> {
-    pub(super) fn finish_blockage(
+    pub(super) fn refine_blockage_hint_and_trim_hops(
         &mut self,
         blockage: Blockage,
         destination_name: &str,
         access_lists: &AccessListsOnPath<'_>,
     ) -> Blockage {
         let blockage = self.suggest_nat_if_it_helps(blockage);
-        let blockage = self.with_other_tenant_explanation(self.suggest_repair_if_drifted(blockage));
-        let is_denied = access_lists.first_denial().is_some();
+        let blockage =
+            self.note_if_other_tenant_owns_address(self.suggest_repair_if_drifted(blockage));
+        let is_denied = access_lists.blockage_of_first_denying_list().is_some();
         self.truncate_hops_at_blockage(&blockage, destination_name, is_denied);
         blockage
     }
@@ -51,7 +52,7 @@ impl PathWalker<'_> {
 
     /// Adds to the blockage's explanation that another tenant uses the destination address, if no
     /// endpoint of the source's tenant has that address.
-    fn with_other_tenant_explanation(&self, mut blockage: Blockage) -> Blockage {
+    fn note_if_other_tenant_owns_address(&self, mut blockage: Blockage) -> Blockage {
         if self.to.is_none() && self.remote_attachment.is_none() {
             let source_tenant = self.topology.tenant_on_route_to(self.from, self.address);
             blockage
@@ -68,7 +69,7 @@ impl PathWalker<'_> {
             return blockage;
         }
         for endpoint in [Some(self.from), self.to].into_iter().flatten() {
-            if self.has_drift_that_may_explain(endpoint, &blockage) {
+            if self.may_config_drift_explain_blockage(endpoint, &blockage) {
                 return Blockage {
                     hint: command!("netpipe check", endpoint.name, "--repair").to_string(),
                     ..blockage
@@ -80,7 +81,7 @@ impl PathWalker<'_> {
 
     /// Returns whether an interface of `endpoint` differs from its record in a way that could cause
     /// `blockage`. A failure to find out counts as no.
-    fn has_drift_that_may_explain(
+    fn may_config_drift_explain_blockage(
         &self,
         endpoint: &TraceEndpointNetns,
         blockage: &Blockage,

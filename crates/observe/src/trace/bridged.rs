@@ -64,17 +64,25 @@ impl PathWalker<'_> {
         // A packet for the host's own address is not forwarded by the bridge, so just the rules for
         // incoming traffic apply.
         if self.to.is_some_and(|to| to.is_host) {
-            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, destination));
+            return self.find_host_firewall_ping_blockage(build_simulated_ping_to_host(
+                bridge,
+                source,
+                destination,
+            ));
         }
         // Traffic that stays inside an Open vSwitch bridge never passes netfilter.
         if source_port.is_ovs {
             return Ok(None);
         }
 
-        if let Some(blockage) = check_bridge_forward_rule(self, bridge)? {
+        if let Some(blockage) = find_missing_bridge_accept_rule(self, bridge)? {
             return Ok(Some(blockage));
         }
-        self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, destination))
+        self.find_host_firewall_ping_blockage(SimulatedFlow::new_bridged(
+            &bridge.name,
+            source,
+            destination,
+        ))
     }
 
     /// Follows the path from the container's interface into its bridge. Returns the bridge port,
@@ -108,13 +116,14 @@ impl PathWalker<'_> {
         // The next hop is the host's own address on the parent NIC, which a macvlan cannot reach
         // directly. That explanation is saved in case no reply arrives.
         if topology.host.link_by_address(next_hop) == Some(parent) {
-            self.if_unanswered = Some(self.missing_host_shim_blockage(self.from, inner, parent));
+            self.if_unanswered =
+                Some(self.host_cannot_reach_macvlan_blockage(self.from, inner, parent));
         }
     }
 
     /// Returns the blockage between the host and the macvlan or ipvlan `inner`, whose parent NIC is
     /// `parent`.
-    pub(super) fn missing_host_shim_blockage(
+    pub(super) fn host_cannot_reach_macvlan_blockage(
         &self,
         end: &TraceEndpointNetns,
         inner: &Link,
@@ -185,7 +194,7 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
 
-        self.check_same_segment(
+        self.find_bridge_or_vlan_mismatch(
             &source_port.segment,
             to,
             destination_link,
@@ -198,7 +207,7 @@ impl PathWalker<'_> {
 
     /// Returns a blockage if the source and the destination are on different bridges or in
     /// different VLANs. The user may have separated them on purpose.
-    fn check_same_segment(
+    fn find_bridge_or_vlan_mismatch(
         &self,
         source_segment: &TracedL2Segment,
         to: &TraceEndpointNetns,
@@ -279,14 +288,14 @@ impl PathWalker<'_> {
             );
             let hint =
                 command!("bridge link set dev", destination_port.name, "isolated off").to_string();
-            Blockage::new(&self.ctx.host, reason, hint).with_final_hint()
+            Blockage::new(&self.ctx.host, reason, hint).with_hint_marked_final()
         })
     }
 }
 
 /// Describes a ping that arrives at the host itself through `link`, for the simulation of the
 /// host's firewall.
-pub(super) fn build_ping_flow_to_host(
+pub(super) fn build_simulated_ping_to_host(
     link: &Link,
     source: IpAddr,
     destination: IpAddr,
@@ -311,7 +320,10 @@ fn stp_state_name(state: u8) -> &'static str {
 
 /// Detects a missing accept rule for a bridge. Docker enables br_netfilter, which passes bridged
 /// frames to the FORWARD chain, and sets that chain's policy to drop.
-fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
+fn find_missing_bridge_accept_rule(
+    walker: &PathWalker<'_>,
+    bridge: &Link,
+) -> Result<Option<Blockage>> {
     let missing_rules = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walker.address.is_ipv4();
     let is_missing =

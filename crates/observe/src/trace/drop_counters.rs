@@ -35,16 +35,17 @@ impl DropCounters {
     /// Samples the host first, and then each other namespace on the path, in the same order on
     /// every call.
     pub fn read_along_path(walker: &PathWalker<'_>) -> Result<Self> {
-        let mut samples = vec![Self::read_netns(walker.ctx.host.clone(), &Netns::current()?)?];
+        let mut samples =
+            vec![Self::read_drop_counters_in_netns(walker.ctx.host.clone(), &Netns::current()?)?];
         for end in walker.namespaces_on_path() {
             if !end.is_host {
-                samples.push(Self::read_netns(end.name.clone(), &end.netns)?);
+                samples.push(Self::read_drop_counters_in_netns(end.name.clone(), &end.netns)?);
             }
         }
         Ok(Self(samples))
     }
 
-    fn read_netns(name: String, netns: &Netns) -> Result<NetnsDropCounters> {
+    fn read_drop_counters_in_netns(name: String, netns: &Netns) -> Result<NetnsDropCounters> {
         let read = || -> Result<_> {
             // `/proc/thread-self` shows the namespace that this thread has entered, unlike
             // `/proc/self`.
@@ -60,7 +61,7 @@ impl DropCounters {
 
     /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
     /// between this sample and `now`, each with the name of its namespace.
-    fn find_increased(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
+    fn find_increased_drop_counters(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
         let mut causes = Vec::new();
         // Both samples list the same namespaces in the same order.
         for (before, after) in self.0.iter().zip(now.0) {
@@ -76,13 +77,14 @@ impl DropCounters {
 
     /// Finds the rule or filter that has dropped at least `min_drops` packets since this sample.
     /// Calls `send_probes` to confirm the cause, because other traffic may have raised the counter.
-    pub fn confirm_drop_cause(
+    pub fn resend_probes_to_confirm_drop_cause(
         self,
         walker: &PathWalker<'_>,
         min_drops: u64,
         send_probes: &dyn Fn() -> Result<()>,
     ) -> Result<Option<Blockage>> {
-        let mut suspects = self.find_increased(Self::read_along_path(walker)?, min_drops);
+        let mut suspects =
+            self.find_increased_drop_counters(Self::read_along_path(walker)?, min_drops);
         if suspects.is_empty() {
             return Ok(None);
         }
@@ -91,8 +93,8 @@ impl DropCounters {
         // again.
         let before_second_round = Self::read_along_path(walker)?;
         send_probes()?;
-        let confirmed =
-            before_second_round.find_increased(Self::read_along_path(walker)?, min_drops);
+        let confirmed = before_second_round
+            .find_increased_drop_counters(Self::read_along_path(walker)?, min_drops);
         suspects.retain(|(name, cause)| {
             confirmed.iter().any(|(other_name, other_cause)| {
                 name == other_name && cause.is_same_as(other_cause)
@@ -250,13 +252,13 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
         RulePurpose::Foreign => Blockage::new(
             at,
             format!("a rule of {chain} drops packets to {}", walker.address),
-            foreign_rule_hint(at, rule, walker),
+            hint_to_delete_foreign_drop_rule(at, rule, walker),
         ),
     };
 
     let handle = rule.handle;
     let proof = format!("the rule with handle {handle} has counted the packets that were sent");
-    blockage.with_proof(proof).with_final_hint()
+    blockage.with_proof(proof).with_hint_marked_final()
 }
 
 fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
@@ -269,8 +271,8 @@ fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
     )
 }
 
-fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> String {
-    let mut commands = rule.list_and_delete_commands();
+fn hint_to_delete_foreign_drop_rule(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> String {
+    let mut commands = rule.format_nft_list_and_delete_commands();
     // For a rule inside a container or router, the commands have to be run in that namespace.
     if let Some(endpoint) = walker.namespaces_on_path().find(|endpoint| endpoint.name == at) {
         commands = commands.map(|command| endpoint.format_command_in_netns(&command));

@@ -33,7 +33,7 @@ pub(super) struct EgressRoute {
 }
 
 impl TraceEndpointNetns {
-    pub fn open_host(ctx: &Context) -> Result<Self> {
+    pub fn open_host_netns_as_endpoint(ctx: &Context) -> Result<Self> {
         Self::from_netns(ctx.host.clone(), Netns::current()?, true)
     }
 
@@ -103,7 +103,7 @@ impl TraceEndpointNetns {
         self.netns_state.links.iter().find(|link| link.name == name)
     }
 
-    pub fn non_builtin_links(&self) -> impl Iterator<Item = &Link> {
+    pub fn links_except_lo_and_fallback_tunnels(&self) -> impl Iterator<Item = &Link> {
         // Skip the loopback, and the fallback tunnel devices that the kernel creates in each
         // namespace, which are down and have no peer.
         let is_real = |link: &&Link| {

@@ -38,8 +38,8 @@ pub(super) fn resolve_and_open_source_netns(
 ) -> Result<TraceEndpointNetns> {
     let ctx = topology.ctx;
     let ip = match endpoint {
-        TraceEndpointArg::Host => return TraceEndpointNetns::open_host(ctx),
-        TraceEndpointArg::Target(target) => return open_named_source(ctx, target),
+        TraceEndpointArg::Host => return TraceEndpointNetns::open_host_netns_as_endpoint(ctx),
+        TraceEndpointArg::Target(target) => return open_source_netns_by_name(ctx, target),
         TraceEndpointArg::Address(ip) => *ip,
     };
 
@@ -53,7 +53,9 @@ pub(super) fn resolve_and_open_source_netns(
     targets.dedup();
     match &targets[..] {
         [target] => TraceEndpointNetns::open_target(ctx, target),
-        [] if topology.host.link_by_address(ip).is_some() => TraceEndpointNetns::open_host(ctx),
+        [] if topology.host.link_by_address(ip).is_some() => {
+            TraceEndpointNetns::open_host_netns_as_endpoint(ctx)
+        }
         [] => Err(Error::usage(format!("{ip} is not an address of this host or its containers"))
             .with_hint("trace from a container, or from `host`")),
         several => Err(Error::usage(format!(
@@ -64,7 +66,7 @@ pub(super) fn resolve_and_open_source_netns(
     }
 }
 
-fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetns> {
+fn open_source_netns_by_name(ctx: &Context, target: &Target) -> Result<TraceEndpointNetns> {
     let error = match TraceEndpointNetns::open_target(ctx, target) {
         Ok(source) => return Ok(source),
         Err(error) => error,
@@ -74,8 +76,8 @@ fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetn
     let replica = ctx.resolve_any_local_replica(target)?;
     // If no local container has the name, it may be this host's own name.
     let is_this_hosts_name = replica.to_stored_text() == ctx.host;
-    if is_this_hosts_name && may_not_be_local_target(ctx, &error) {
-        TraceEndpointNetns::open_host(ctx)
+    if is_this_hosts_name && is_not_found_or_engine_unreachable(ctx, &error) {
+        TraceEndpointNetns::open_host_netns_as_endpoint(ctx)
     } else {
         TraceEndpointNetns::open_target(ctx, &replica)
     }
@@ -83,7 +85,7 @@ fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetn
 
 /// Returns whether to keep searching for a name after its lookup on this host failed with `error`:
 /// either no local target has the name, or there is no container engine to ask.
-fn may_not_be_local_target(ctx: &Context, error: &Error) -> bool {
+fn is_not_found_or_engine_unreachable(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
 
@@ -96,7 +98,7 @@ pub(super) fn resolve_destinations(
         TraceEndpointArg::Address(ip) => Ok(vec![destination_for_address(topology, *ip, from)?]),
         TraceEndpointArg::Host => Ok(vec![pick_nearest_endpoint_address(
             topology,
-            TraceEndpointNetns::open_host(topology.ctx)?,
+            TraceEndpointNetns::open_host_netns_as_endpoint(topology.ctx)?,
             from,
         )?]),
         TraceEndpointArg::Target(target) => resolve_name_to_destinations(topology, target, from),
@@ -124,12 +126,12 @@ pub(super) fn destination_for_address(
     let local_endpoint = if let Some(record) = &owner_record
         && !is_remote(record)
     {
-        TraceEndpointNetns::open_target(ctx, &record.current_target()).ok()
+        TraceEndpointNetns::open_target(ctx, &record.target_for_netns_lookup()).ok()
     } else if is_tenant_address {
         // Within the source's tenant, the address cannot be this host's.
         None
     } else {
-        let host = TraceEndpointNetns::open_host(ctx)?;
+        let host = TraceEndpointNetns::open_host_netns_as_endpoint(ctx)?;
         host.link_by_address(ip).is_some().then_some(host)
     };
 
@@ -150,7 +152,7 @@ pub(super) fn destination_for_address(
 ///   belong to another tenant.
 /// - A target on this host.
 /// - A target on another host, a DNS name outside tenants, an alias, or external DNS
-///   (`resolve_beyond_local_targets`).
+///   (`resolve_as_remote_target_or_dns_name`).
 /// - A stopped container, which is reported as an error.
 /// - This host's own name.
 fn resolve_name_to_destinations(
@@ -168,14 +170,16 @@ fn resolve_name_to_destinations(
         Ok(endpoint) => {
             return Ok(vec![pick_nearest_endpoint_address(topology, endpoint, from)?]);
         }
-        Err(error) if may_not_be_local_target(ctx, &error) => error,
+        Err(error) if is_not_found_or_engine_unreachable(ctx, &error) => error,
         Err(error) => return Err(error),
     };
-    if let Some(destinations) = resolve_beyond_local_targets(topology, target, from)? {
+    if let Some(destinations) = resolve_as_remote_target_or_dns_name(topology, target, from)? {
         return Ok(destinations);
     }
 
-    if let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from) {
+    if let Some(stopped_error) =
+        name_lookup::error_if_name_is_stopped_container(topology, target, from)
+    {
         return Err(stopped_error);
     }
     if target.to_string() == ctx.host {
@@ -229,7 +233,8 @@ fn resolve_in_tenant_dns(
     // The source's own `db` may be stopped. Saying so is better than going on to find a running
     // `db` of another tenant.
     if is_in_tenant
-        && let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from)
+        && let Some(stopped_error) =
+            name_lookup::error_if_name_is_stopped_container(topology, target, from)
     {
         return Err(stopped_error);
     }
@@ -238,7 +243,7 @@ fn resolve_in_tenant_dns(
 
 /// Resolves a name that no local target has: as a target of another host, a DNS name in a network
 /// without a tenant, an alias, or an external DNS name. Returns `None` if it is none of these.
-fn resolve_beyond_local_targets(
+fn resolve_as_remote_target_or_dns_name(
     topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
@@ -294,13 +299,13 @@ fn addresses_to_destinations(
         let is_local = record.owner.host == ctx.host;
         let mut netns = None;
         if is_local {
-            match TraceEndpointNetns::open_target(ctx, &record.current_target()) {
+            match TraceEndpointNetns::open_target(ctx, &record.target_for_netns_lookup()) {
                 Ok(opened) => netns = Some(opened),
                 Err(error) => errors.push(error),
             }
         }
         destinations.push(TraceDestination {
-            name: record.current_target().to_string(),
+            name: record.target_for_netns_lookup().to_string(),
             address,
             netns,
             remote_attachment: (!is_local).then_some(record),
@@ -320,7 +325,7 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
     let mut attachments = Vec::new();
     for record in records {
         // The other end of a veth pair has no record of its own.
-        attachments.extend(record.peer_view());
+        attachments.extend(record.attachment_seen_from_veth_peer());
         attachments.push(record);
     }
     attachments.retain(|record| attachment_has_address(record, ip));
@@ -333,7 +338,9 @@ fn pick_attachment_nearest_source(
     from: &TraceEndpointNetns,
     candidates: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
-    candidates.into_iter().min_by_key(|record| measure_attachment_distance(topology, from, record))
+    candidates
+        .into_iter()
+        .min_by_key(|record| rank_attachment_closeness_to_source(topology, from, record))
 }
 
 /// Ranks attachments as destinations of a trace. The smallest value is the best: each `true` counts
@@ -347,7 +354,7 @@ struct AttachmentDistance {
     is_on_other_host: bool,
 }
 
-fn measure_attachment_distance(
+fn rank_attachment_closeness_to_source(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     record: &AttachmentRecord,
@@ -394,9 +401,9 @@ fn pick_nearest_endpoint_address(
     candidates.extend(endpoint.global_addresses().map(|address| address.ip.ip()));
 
     // `min_by_key` returns the first of equal candidates, and the recorded addresses come first.
-    let distance = |ip: &IpAddr| measure_address_distance(topology, from, &endpoint, *ip);
+    let distance = |ip: &IpAddr| rank_address_closeness_to_source(topology, from, &endpoint, *ip);
     let address = candidates.into_iter().min_by_key(distance).ok_or_else(|| {
-        let hint = topology.attach_command_hint(&endpoint.name, Some(from));
+        let hint = topology.format_attach_command_hint(&endpoint.name, Some(from));
         Error::failed(format!("`{}` has no address", endpoint.name)).with_hint(hint)
     })?;
     Ok(TraceDestination {
@@ -423,7 +430,7 @@ struct AddressDistance {
     is_other_segment: bool,
 }
 
-fn measure_address_distance(
+fn rank_address_closeness_to_source(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     endpoint: &TraceEndpointNetns,

@@ -14,7 +14,7 @@ impl<'a> PathWalker<'a> {
         &self,
         egress: &EgressRoute,
     ) -> Option<TenantAttachment<'a>> {
-        self.ctx.fabric_overlay()?;
+        self.ctx.local_fabric_overlay_config()?;
         let record = self.topology.attachment_of_link(self.from, &egress.link)?;
         let attachment = self.to_tenant_attachment(record)?;
         let network = attachment.network;
@@ -33,7 +33,7 @@ impl<'a> PathWalker<'a> {
         }
         self.router = TraceEndpointNetns::open_tenant_router(self.ctx, attachment.record)?;
         let walk = self
-            .require_router_link_to(attachment)
+            .find_working_router_link_to_attachment(attachment)
             .and_then(|_| self.walk_through_segment_tunnel(attachment));
         Ok(walk.err())
     }
@@ -43,7 +43,9 @@ impl<'a> PathWalker<'a> {
         &mut self,
         attachment: TenantAttachment<'_>,
     ) -> TraceStepResult {
-        let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) else {
+        let Some((remote, overlay)) =
+            self.remote_attachment.zip(self.ctx.local_fabric_overlay_config())
+        else {
             return Ok(());
         };
         let name = &attachment.network.name;

@@ -15,7 +15,10 @@ use netpipe_sys::link::BridgeNfCallFlags;
 impl PathWalker<'_> {
     /// Returns a blockage if a rule of the host's firewall blocks a flow's pings or their replies.
     /// Saves the flow for [`PathWalker::check_firewalls_for_port`].
-    pub(super) fn check_host_firewall(&mut self, flow: SimulatedFlow) -> Result<Option<Blockage>> {
+    pub(super) fn find_host_firewall_ping_blockage(
+        &mut self,
+        flow: SimulatedFlow,
+    ) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Ping;
         let flow = SimulatedFlow { service, ..flow };
         let mut collector = FirewallBlockerCollector::new(self.ctx)?;
@@ -94,6 +97,6 @@ fn strip_shell_comment(command: &str) -> &str {
 pub(super) fn firewall_blocker_to_blockage(at: &str, blocker: FirewallBlockerAdvice) -> Blockage {
     Blockage {
         is_certain: matches!(blocker.cause, DropCause::Policy | DropCause::LastRule),
-        ..Blockage::new(at, blocker.detail, blocker.fix).with_final_hint()
+        ..Blockage::new(at, blocker.detail, blocker.fix).with_hint_marked_final()
     }
 }

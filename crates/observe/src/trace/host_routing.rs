@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use super::bridged::build_ping_flow_to_host;
+use super::bridged::build_simulated_ping_to_host;
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker, describe_missing_reply};
 use netpipe_base::{Result, command};
@@ -37,7 +37,7 @@ impl PathWalker<'_> {
             // someone must have removed it. Any other gateway is just another machine.
             if has_nat {
                 let reason = format!("the gateway {gateway} is missing on its bridge");
-                return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));
+                return Ok(Some(Blockage::new_with_host_repair_hint(&self.ctx.host, reason)));
             }
             self.add_hop("gateway", "", gateway.to_string());
             return Ok(None);
@@ -76,10 +76,10 @@ impl PathWalker<'_> {
         if self.is_destination_this_host() {
             return None;
         }
-        let key = forwarding::find_disabled_sysctl(family, &ingress_link.name)?;
+        let key = forwarding::find_sysctl_blocking_forwarding(family, &ingress_link.name)?;
         let reason = "this host does not forward packets";
         let hint = command!("sysctl -w", format!("{key}=1")).to_string();
-        Some(Blockage::new(&self.ctx.host, reason, hint).with_nat_as_remedy())
+        Some(Blockage::new(&self.ctx.host, reason, hint).with_may_need_nat_flag())
     }
 
     /// Returns the name of the host's link that the packets are routed to. The kernel routes the host's
@@ -123,7 +123,7 @@ impl PathWalker<'_> {
         }
 
         let flow = if self.is_destination_this_host() {
-            build_ping_flow_to_host(ingress_link, source, self.address)
+            build_simulated_ping_to_host(ingress_link, source, self.address)
         } else {
             self.build_forwarded_flow(
                 &ingress_link.name,
@@ -133,7 +133,7 @@ impl PathWalker<'_> {
         };
         // If the packets leave for another machine, later probes continue along this route.
         self.host_egress = self.to.is_none().then_some(host_route);
-        let blockage = self.check_host_firewall(flow)?;
+        let blockage = self.find_host_firewall_ping_blockage(flow)?;
         // NAT opens a firewall that denies by default, but overrides no rule for this traffic.
         Ok(blockage.map(|blockage| Blockage { may_need_nat: blockage.is_certain, ..blockage }))
     }
@@ -215,7 +215,10 @@ impl PathWalker<'_> {
         Ok(Some(Blockage::new(&self.ctx.host, reason, hint)))
     }
 
-    pub(super) fn walk_from_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
+    pub(super) fn trace_path_from_host(
+        &mut self,
+        egress: &EgressRoute,
+    ) -> Result<Option<Blockage>> {
         if let Some(blockage) = self.walk_host_to_container(egress) {
             return Ok(Some(blockage));
         }
@@ -226,12 +229,12 @@ impl PathWalker<'_> {
         // Describe the outgoing traffic as the reverse of a ping from the destination to this host.
         let description = format!("traffic from this host to `{}`", egress.link.name);
         let mut flow = build_reverse_flow(
-            build_ping_flow_to_host(&egress.link, self.address, source),
+            build_simulated_ping_to_host(&egress.link, self.address, source),
             description,
             FilterHook::Output,
         );
         flow.scope.destination = Some(self.address.into());
-        self.check_host_firewall(flow)
+        self.find_host_firewall_ping_blockage(flow)
     }
 
     /// Follows the path from the host's interface into the destination. Finds no blockage if the
@@ -250,7 +253,8 @@ impl PathWalker<'_> {
         if egress.gateway.is_none()
             && topology.find_parent_nic(inner).is_some_and(|parent| parent.index == host_link.index)
         {
-            self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, host_link));
+            self.if_unanswered =
+                Some(self.host_cannot_reach_macvlan_blockage(to, inner, host_link));
         }
 
         // The route may lead straight into the container's veth pair.
@@ -279,7 +283,7 @@ impl PathWalker<'_> {
     }
 
     /// Probes the destination from the host, to find out whether packets are lost beyond the host.
-    pub(super) fn probe_beyond_host(
+    pub(super) fn probe_destination_from_host(
         &self,
         egress: &EgressRoute,
         host_route: &EgressRoute,
@@ -313,7 +317,7 @@ impl PathWalker<'_> {
         };
         Ok(Some(
             Blockage::new(host, reason, command!("netpipe trace host", destination_ip).to_string())
-                .with_final_hint(),
+                .with_hint_marked_final(),
         ))
     }
 
@@ -367,6 +371,6 @@ impl PathWalker<'_> {
             ),
         };
         let blockage = Blockage::new(&self.ctx.host, reason, hint);
-        Some(blockage.with_final_hint().with_nat_as_remedy())
+        Some(blockage.with_hint_marked_final().with_may_need_nat_flag())
     }
 }

@@ -100,8 +100,9 @@ impl<'a> HostTopology<'a> {
     /// Reads this host's links and records, after waiting briefly for containers that are still
     /// starting. Records that cannot be read are left empty.
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let retry_timer =
-            ctx.interrupt.retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_POLL_INTERVAL);
+        let retry_timer = ctx
+            .interrupt
+            .new_interruptible_retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_POLL_INTERVAL);
         let records = loop {
             let listing = ctx.registry().and_then(|registry| registry.attachments());
             // Continue without records if the store is unreachable: the kernel alone still allows a
@@ -117,7 +118,7 @@ impl<'a> HostTopology<'a> {
 
         Ok(Self {
             ctx,
-            host: TraceEndpointNetns::open_host(ctx)?,
+            host: TraceEndpointNetns::open_host_netns_as_endpoint(ctx)?,
             records,
             managed_networks: ObservedManagedNetworks::read(ctx).unwrap_or_default(),
             tenant_attachments: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
@@ -396,7 +397,11 @@ impl<'a> HostTopology<'a> {
 
     /// Returns a command that attaches `target` to the same network or link as `beside`, or a
     /// command with placeholders if that link is unknown.
-    pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
+    pub fn format_attach_command_hint(
+        &self,
+        target: &str,
+        beside: Option<&TraceEndpointNetns>,
+    ) -> String {
         let record = beside.and_then(|endpoint| self.attachments_of(endpoint).next());
         // A veth pair between two containers has no link or network that a third could join.
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
@@ -415,7 +420,7 @@ impl<'a> HostTopology<'a> {
         let address = record
             .static_and_leased_addresses()
             .first()
-            .map_or_else(|| command!("none"), free_address_placeholder);
+            .map_or_else(|| command!("none"), format_address_placeholder_hint);
         command!("netpipe attach", target, record.link)
             .option("--vlan", record.vlan.as_ref())
             .append(&address)
@@ -425,7 +430,7 @@ impl<'a> HostTopology<'a> {
 
 /// Returns the end of a suggested command: the placeholder `ADDRESS` with the subnet's prefix
 /// length, and a shell comment that tells the user to choose a free address.
-pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> ShellCommand {
+pub(super) fn format_address_placeholder_hint(subnet: &ipnetwork::IpNetwork) -> ShellCommand {
     let network = subnet.network();
     let length = subnet.prefix();
     command!(format!("ADDRESS/{length}"), "# a free one of", format!("{network}/{length}"))

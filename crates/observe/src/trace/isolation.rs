@@ -68,7 +68,7 @@ impl HostTopology<'_> {
     /// Returns whether an endpoint outside all tenants may be in the same VLAN as a tenant's
     /// attachment. That requires an attachment to a bridge rather than to a router, and that the
     /// endpoint sends packets for `ip` to a neighbour directly.
-    pub fn may_share_vlan(
+    pub fn may_share_vlan_with_tenant(
         &self,
         endpoint: &TraceEndpointNetns,
         record: &AttachmentRecord,
@@ -94,7 +94,7 @@ impl HostTopology<'_> {
                 self.managed_networks.find_by_address(source_tenant, ip).is_none()
             }
             // From outside, a tenant's container is reachable only within its VLAN.
-            (None, Some(_)) => self.may_share_vlan(endpoint, record, ip),
+            (None, Some(_)) => self.may_share_vlan_with_tenant(endpoint, record, ip),
             (None, None) => true,
         }
     }
@@ -123,7 +123,7 @@ impl HostTopology<'_> {
                 let reason = format!(
                     "the router of tenant `{tenant}` differs from the records: {difference}"
                 );
-                return Some(Blockage::with_repair_hint(&self.ctx.host, reason));
+                return Some(Blockage::new_with_host_repair_hint(&self.ctx.host, reason));
             }
         }
 
@@ -133,7 +133,7 @@ impl HostTopology<'_> {
         }
         let difference = first_difference(ConvergeComponentId::Nat)?;
         let reason = format!("the host's NAT differs from the records: {difference}");
-        Some(Blockage::with_repair_hint(&self.ctx.host, reason))
+        Some(Blockage::new_with_host_repair_hint(&self.ctx.host, reason))
     }
 
     /// Returns a blockage if the namespace of the tenant's router is certainly missing. A failure
@@ -141,7 +141,7 @@ impl HostTopology<'_> {
     pub fn check_router_exists(&self, tenant: &TenantName) -> Option<Blockage> {
         matches!(open_router_netns(self.ctx, tenant), Ok(None)).then(|| {
             let reason = format!("the router of tenant `{tenant}` is missing");
-            Blockage::with_repair_hint(&self.ctx.host, reason)
+            Blockage::new_with_host_repair_hint(&self.ctx.host, reason)
         })
     }
 }
@@ -174,23 +174,23 @@ impl PathWalker<'_> {
             if topology.is_in_same_address_space(from, destination_record, ip) {
                 return None;
             }
-            if let Some(blockage) = self.check_source_link_into_tenant(destination_tenant) {
+            if let Some(blockage) = self.diagnose_unused_link_into_tenant(destination_tenant) {
                 return Some(blockage);
             }
             let reason =
-                self.describe_separation(destination_name, source_tenant, destination_tenant);
+                self.describe_tenant_isolation(destination_name, source_tenant, destination_tenant);
             let hint = self.cross_tenant_access_hint(destination_record, port);
-            return Some(Blockage::new(&from.name, reason, hint).with_final_hint());
+            return Some(Blockage::new(&from.name, reason, hint).with_hint_marked_final());
         }
 
         // The destination is in no tenant, so only the source's tenant can be in the way.
         let source_tenant = source_tenant?;
-        self.check_address_hidden_by_tenant(destination_name, source_tenant)
+        self.diagnose_ip_shadowed_by_tenant_subnet(destination_name, source_tenant)
     }
 
     /// Returns a blockage if the source has a link into the destination's `tenant`, although its packets
     /// leave by another link. A missing router of the tenant is reported in preference to that.
-    fn check_source_link_into_tenant(&self, tenant: &TenantName) -> Option<Blockage> {
+    fn diagnose_unused_link_into_tenant(&self, tenant: &TenantName) -> Option<Blockage> {
         let source = self
             .topology
             .attachments_of(self.from)
@@ -200,7 +200,7 @@ impl PathWalker<'_> {
             .or_else(|| Some(self.wrong_egress_link_blockage(source, tenant)))
     }
 
-    fn describe_separation(
+    fn describe_tenant_isolation(
         &self,
         name: &str,
         source_tenant: Option<&TenantName>,
@@ -224,7 +224,7 @@ impl PathWalker<'_> {
 
     /// Detects that the destination `name`, which is in no tenant, has an address that the source's
     /// tenant uses for one of its own networks.
-    fn check_address_hidden_by_tenant(
+    fn diagnose_ip_shadowed_by_tenant_subnet(
         &self,
         name: &str,
         source_tenant: &TenantName,
@@ -241,7 +241,7 @@ impl PathWalker<'_> {
             "if they should communicate, disconnect it from its network, and run: {}",
             command!("netpipe attach", name, format!("net:{network}"))
         );
-        Some(Blockage::new(&self.from.name, reason, hint).with_final_hint())
+        Some(Blockage::new(&self.from.name, reason, hint).with_hint_marked_final())
     }
 
     /// Explains why another host of the fabric does not respond to a tenant's container. The other
@@ -251,7 +251,9 @@ impl PathWalker<'_> {
         let ip = self.address;
         let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
         let networks = &self.topology.managed_networks;
-        if ctx.fabric_overlay().is_none() || networks.find_by_address(tenant, ip).is_some() {
+        if ctx.local_fabric_overlay_config().is_none()
+            || networks.find_by_address(tenant, ip).is_some()
+        {
             return None;
         }
 
@@ -266,7 +268,7 @@ impl PathWalker<'_> {
         let reason =
             format!("{ip} is a host of the fabric, where tenants reach only published ports");
         let hint = "see the ports that are published there: netpipe ls --all-hosts";
-        Some(Blockage::new(name, reason, hint).with_final_hint())
+        Some(Blockage::new(name, reason, hint).with_hint_marked_final())
     }
 
     /// Returns the blockage for a source that has a link into the destination's tenant, but sends

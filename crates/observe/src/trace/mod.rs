@@ -141,17 +141,17 @@ impl Blockage {
         }
     }
 
-    fn with_nat_as_remedy(self) -> Self {
+    fn with_may_need_nat_flag(self) -> Self {
         Self { may_need_nat: true, ..self }
     }
 
     /// Creates a blockage for a router or NAT setup that differs from the records. Its hint, a
     /// repair of the whole host, is final.
-    fn with_repair_hint(at: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::new(at, reason, "netpipe check --repair").with_final_hint()
+    fn new_with_host_repair_hint(at: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(at, reason, "netpipe check --repair").with_hint_marked_final()
     }
 
-    fn with_final_hint(self) -> Self {
+    fn with_hint_marked_final(self) -> Self {
         Self { keeps_own_hint: true, ..self }
     }
 
@@ -271,7 +271,7 @@ impl<'a> PathWalker<'a> {
         }
     }
 
-    fn add_first_hop(&mut self, egress: &EgressRoute) {
+    fn append_source_hop_to_trace(&mut self, egress: &EgressRoute) {
         let source = egress.source.map_or_default(|ip| ip.to_string());
         self.add_hop(&self.from.name, &egress.link.name, source);
     }
@@ -351,7 +351,7 @@ impl Tracer<'_> {
             // tracing.
             if *to == TraceEndpointArg::Host {
                 destination.address =
-                    topology.host_address_for_port(from, destination.address, port);
+                    topology.choose_host_ip_for_published_port(from, destination.address, port);
             }
             results.extend(self.trace_to_port(to, destination, port)?);
         }
@@ -369,7 +369,9 @@ impl Tracer<'_> {
         let socket_address = SocketAddr::new(destination.address, port);
 
         // A router may forward a port of its gateway address to this host.
-        if let Some(host_address) = topology.find_host_behind_gateway(from, socket_address)? {
+        if let Some(host_address) =
+            topology.find_host_ip_forwarded_from_gateway(from, socket_address)?
+        {
             let host = endpoint_lookup::destination_for_address(topology, host_address, from)?;
             let mut trace = self.trace_destination(to, host)?;
             trace.notes.push(format!(
@@ -411,7 +413,7 @@ impl Tracer<'_> {
         // A published port is reachable from other networks too.
         let isolation = walker.check_tenant_isolation(&destination.name, port);
         let isolation = isolation
-            .or_else(|| walker.check_separate_networks(&destination.name))
+            .or_else(|| walker.diagnose_two_networks_with_same_subnet(&destination.name))
             .filter(|_| published_port.is_none());
         // Between separated endpoints, the packets never get as far as an access list.
         let access_lists = if isolation.is_some() {
@@ -424,7 +426,10 @@ impl Tracer<'_> {
 
         let source_route = from.look_up_route(destination.address, walker.to, topology);
         let (source, blockage) = if let Some(published_port) = &published_port {
-            walker.trace_published_port(published_port, access_lists.first_denial())?
+            walker.trace_published_port(
+                published_port,
+                access_lists.blockage_of_first_denying_list(),
+            )?
         } else if isolation.is_some() {
             (None, isolation)
         } else {
@@ -432,11 +437,12 @@ impl Tracer<'_> {
         };
 
         access_lists.append_to_probe_log(topology);
-        let blockage = blockage
-            .map(|blockage| walker.finish_blockage(blockage, &destination.name, &access_lists));
+        let blockage = blockage.map(|blockage| {
+            walker.refine_blockage_hint_and_trim_hops(blockage, &destination.name, &access_lists)
+        });
         let is_reached = blockage.is_none();
         Ok(TraceResult {
-            access: access_lists.find_missing_entry(is_reached),
+            access: access_lists.find_allow_entry_needed_for_traffic(is_reached),
             notes: access_lists.explanatory_notes(topology.ctx, is_reached),
             ..walker.into_trace(&destination, source, blockage)
         })

@@ -131,7 +131,7 @@ fn read_attachments_with_veth_peers(topology: &HostTopology<'_>) -> Result<Vec<A
     let all_records = topology.ctx.registry()?.read_all_hosts_records()?;
     let mut attachments = Vec::new();
     for record in all_records.attachments.records {
-        attachments.extend(record.peer_view());
+        attachments.extend(record.attachment_seen_from_veth_peer());
         attachments.push(record);
     }
     Ok(attachments)
@@ -146,7 +146,7 @@ pub(super) fn resolve_external_name(
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
     let tenant_dns_addresses =
-        access_lists::resolve_listed_name_via_tenant_dns(topology, name, from);
+        access_lists::resolve_allowed_name_via_tenant_dns(topology, name, from);
     if !tenant_dns_addresses.is_empty() {
         return filter_by_source_family(tenant_dns_addresses, from);
     }
@@ -196,7 +196,7 @@ pub(super) fn check_source_can_resolve(
         let reason =
             format!("its /etc/hosts has the address {}", join_with_commas(&hosts_file_addresses));
         let hint = "remove the name from its `extra_hosts` or `--add-host`";
-        return Ok(Some(lookup_blockage(from, name, &reason, hint)));
+        return Ok(Some(build_dns_failure_blockage(from, name, &reason, hint)));
     }
 
     let servers = dns_client::first_three_resolv_conf_servers(&resolv_conf);
@@ -212,7 +212,7 @@ pub(super) fn check_source_can_resolve(
     else {
         return Ok(None);
     };
-    Ok(Some(lookup_blockage(from, name, &reason, &dns_failure_hint(topology, from))))
+    Ok(Some(build_dns_failure_blockage(from, name, &reason, &dns_failure_hint(topology, from))))
 }
 
 fn look_up_in_hosts_file(from: &TraceEndpointNetns, name: &str) -> Vec<IpAddr> {
@@ -272,7 +272,12 @@ fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> S
 }
 
 /// Returns the blockage for a source that reaches the destination's address, but cannot resolve `name`.
-fn lookup_blockage(from: &TraceEndpointNetns, name: &str, reason: &str, hint: &str) -> Blockage {
+fn build_dns_failure_blockage(
+    from: &TraceEndpointNetns,
+    name: &str,
+    reason: &str,
+    hint: &str,
+) -> Blockage {
     let why = format!("it cannot resolve `{}`: {reason}", escape_and_truncate(name));
     Blockage::new(&from.name, why, hint).with_proof("packets to the address itself pass")
 }
@@ -315,7 +320,7 @@ fn filter_by_source_family(mut addresses: Vec<IpAddr>, from: &TraceEndpointNetns
 /// Returns an error if the name belongs to a stopped container in one of the source's networks or
 /// tenants. A stopped Docker container has no attachment, but its address reservations still name
 /// it.
-pub(super) fn stopped_container_error(
+pub(super) fn error_if_name_is_stopped_container(
     topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,

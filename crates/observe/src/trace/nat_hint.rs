@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::route_lookup::format_comment_on_lasting_route;
+use super::route_lookup::format_persistent_route_shell_comment;
 use super::{Blockage, PathWalker};
 use netpipe_base::command;
 use netpipe_registry::record::AttachmentRecord;
@@ -45,8 +45,8 @@ impl PathWalker<'_> {
         // A network on a shared store would change other hosts too.
         let is_plain_bridge = record.kind == LinkKind::Bridge && port.segment.vlans.is_none();
         if !is_plain_bridge
-            || !self.is_reached_by_default_link_other_than(&port.bridge)
-            || self.ctx.records.has_other_hosts_records()
+            || !self.is_destination_via_other_default_link(&port.bridge)
+            || self.ctx.records.is_store_assumed_to_have_all_hosts()
         {
             return None;
         }
@@ -58,9 +58,9 @@ impl PathWalker<'_> {
         let mut spec = match registered {
             Some(spec) if spec.is_managed() || spec.bridge.is_none() => return None,
             Some(spec) => spec,
-            None => self.build_spec_from_members(record, &port.bridge)?,
+            None => self.infer_network_spec_from_attachments(record, &port.bridge)?,
         };
-        if !self.is_self_contained(record, &port.bridge, &spec) {
+        if !self.is_private_network_local_to_bridge(record, &port.bridge, &spec) {
             return None;
         }
         spec.nat = true;
@@ -71,7 +71,8 @@ impl PathWalker<'_> {
             let is_registered = registered_gateway.is_some();
             let preferred =
                 registered_gateway.copied().or(used_gateway.filter(|ip| subnet.contains(*ip)));
-            let gateway = self.choose_gateway(record, &port.bridge, subnet, preferred)?;
+            let gateway =
+                self.choose_host_gateway_ip_for_nat(record, &port.bridge, subnet, preferred)?;
             if !is_registered {
                 spec.gateways.push(gateway);
             }
@@ -84,14 +85,14 @@ impl PathWalker<'_> {
             None => Some(format!(
                 "{command} && {} {}",
                 command!("netpipe route", from.name, "replace default via", gateway),
-                format_comment_on_lasting_route("default", &gateway.to_string())
+                format_persistent_route_shell_comment("default", &gateway.to_string())
             )),
         }
     }
 
     /// Returns whether the host sends to the destination on a link with a default route, which is
     /// not `bridge`. Otherwise the destination is not outside, or the bridge is in the LAN.
-    fn is_reached_by_default_link_other_than(&self, bridge: &Link) -> bool {
+    fn is_destination_via_other_default_link(&self, bridge: &Link) -> bool {
         let host = &self.topology.host;
         let Ok(outgoing) = host.look_up_route(self.address, None, self.topology) else {
             return false;
@@ -104,7 +105,7 @@ impl PathWalker<'_> {
     /// Returns whether the network is exactly the containers on `bridge`, with known addresses, in
     /// private subnets that no other link of the host has. A container without a recorded address
     /// may be a router that has given itself the gateway's, and a public subnet is meant to be routed.
-    fn is_self_contained(
+    fn is_private_network_local_to_bridge(
         &self,
         record: &AttachmentRecord,
         bridge: &Link,
@@ -130,7 +131,7 @@ impl PathWalker<'_> {
             && spec.subnets.iter().all(is_own_subnet)
     }
 
-    fn list_members<'r>(
+    fn list_attachments_in_same_network<'r>(
         &'r self,
         record: &'r AttachmentRecord,
     ) -> impl Iterator<Item = &'r AttachmentRecord> {
@@ -139,13 +140,13 @@ impl PathWalker<'_> {
     }
 
     /// Describes an unregistered network by the subnets that its containers use.
-    fn build_spec_from_members(
+    fn infer_network_spec_from_attachments(
         &self,
         record: &AttachmentRecord,
         bridge: &Link,
     ) -> Option<NetworkSpec> {
         let subnets: BTreeSet<_> = self
-            .list_members(record)
+            .list_attachments_in_same_network(record)
             .flat_map(|member| &member.addresses)
             .filter_map(|address| IpNetwork::new(address.network(), address.prefix()).ok())
             .collect();
@@ -158,7 +159,7 @@ impl PathWalker<'_> {
 
     /// Chooses the host's address in `subnet`: the `preferred` one, the one that it has, or the first
     /// free one. Returns `None` if the address may belong to another machine.
-    fn choose_gateway(
+    fn choose_host_gateway_ip_for_nat(
         &self,
         record: &AttachmentRecord,
         bridge: &Link,
@@ -173,7 +174,7 @@ impl PathWalker<'_> {
         if own_address.is_some() {
             return own_address;
         }
-        if self.has_foreign_port(bridge) {
+        if self.bridge_has_non_container_port(bridge) {
             return None;
         }
 
@@ -188,7 +189,7 @@ impl PathWalker<'_> {
     }
 
     /// Returns whether the bridge has a NIC, a tunnel or another port with unknown machines behind it.
-    fn has_foreign_port(&self, bridge: &Link) -> bool {
+    fn bridge_has_non_container_port(&self, bridge: &Link) -> bool {
         self.topology.host_links().any(|link| {
             link.master == Some(bridge.index)
                 && self.topology.find_record_by_host_ifname(&link.name).is_none()

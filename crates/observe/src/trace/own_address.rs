@@ -32,7 +32,7 @@ impl PathWalker<'_> {
 
         // The user may really mean the source itself, and then only the TCP port, if any, is left
         // to test.
-        let Some(twin) = self.find_address_twin(link) else {
+        let Some(twin) = self.find_destination_sharing_source_ip(link) else {
             let Some(port) = port else { return Ok(None) };
             let no_egress = None;
             return probing::probe_tcp_port_for_blockage(self, no_egress, port);
@@ -54,13 +54,13 @@ impl PathWalker<'_> {
             let hint = format!("give one of them another address; see {name} in: netpipe ip list");
             Blockage::new(name, reason, hint)
         };
-        Ok(Some(blockage.with_final_hint()))
+        Ok(Some(blockage.with_hint_marked_final()))
     }
 
     /// Returns the intended destination, or `None` if the source itself may be meant. The source
     /// may be meant if the destination was given as a plain address, or shares the source's
     /// namespace.
-    fn find_address_twin(&self, source_link: &Link) -> Option<AddressTwin> {
+    fn find_destination_sharing_source_ip(&self, source_link: &Link) -> Option<AddressTwin> {
         if self.is_address_only {
             return None;
         }

@@ -24,7 +24,10 @@ impl PathWalker<'_> {
     /// Detects a container on the source's bridge or VLAN that has configured the destination
     /// address by itself, while port security is enabled on its link. Port security drops that
     /// container's replies, because the address is not in its attachment's record.
-    pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
+    pub(super) fn diagnose_unrecorded_ip_on_secured_port(
+        &self,
+        egress: &EgressRoute,
+    ) -> Option<Blockage> {
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;
         }

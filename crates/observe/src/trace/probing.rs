@@ -53,8 +53,11 @@ pub(super) fn probe_path_and_explain_loss(
     let is_certain = predicted.as_ref().is_some_and(|blockage| blockage.is_certain);
     let ping_again = || ping_destination(walker, SMALL_PING_BYTES).map(drop);
     if !is_certain
-        && let Some(blockage) =
-            counters_before.confirm_drop_cause(walker, reachability::ECHO_ATTEMPTS, &ping_again)?
+        && let Some(blockage) = counters_before.resend_probes_to_confirm_drop_cause(
+            walker,
+            reachability::ECHO_ATTEMPTS,
+            &ping_again,
+        )?
     {
         return Ok(Some(blockage));
     }
@@ -84,7 +87,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     {
         return Ok(blockage);
     }
-    if let Some(blockage) = walker.check_unrecorded_address_owner(egress) {
+    if let Some(blockage) = walker.diagnose_unrecorded_ip_on_secured_port(egress) {
         return Ok(blockage);
     }
     if let Some(blockage) = walker.probe_fabric_tunnel()? {
@@ -108,7 +111,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
     if let Some(host_route) = &walker.host_egress
-        && let Some(blockage) = walker.probe_beyond_host(egress, host_route)?
+        && let Some(blockage) = walker.probe_destination_from_host(egress, host_route)?
     {
         return Ok(blockage);
     }
@@ -136,7 +139,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         let hint = format!(
             "check whether {destination_ip} replies to pings, and the routes of {gateway} in both directions"
         );
-        return Ok(Blockage::new("gateway", reason, hint).with_final_hint());
+        return Ok(Blockage::new("gateway", reason, hint).with_hint_marked_final());
     }
 
     let reason = format!("packets to {destination_ip} are lost, and netpipe found no cause");
@@ -144,7 +147,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         &command!("tcpdump -ni", egress.link.name, "host", destination_ip).to_string(),
     );
     let hint = format!("{command}, and the same on each interface above");
-    Ok(Blockage::new(last_hop_name(walker), reason, hint))
+    Ok(Blockage::new(last_hop_location(walker), reason, hint))
 }
 
 fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
@@ -159,7 +162,7 @@ fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
         let reason = conntrack_usage::table_full_message(usage);
         Some(
             Blockage::new(location, reason, conntrack_usage::enlarge_table_hint(usage))
-                .with_final_hint(),
+                .with_hint_marked_final(),
         )
     };
     full_table_blockage(&walker.ctx.host, host_usage)
@@ -183,7 +186,10 @@ fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
         "specify a TCP port: {}",
         command!("netpipe trace", walker.from.name, walker.address, "PORT")
     );
-    Some(Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint).with_final_hint())
+    Some(
+        Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint)
+            .with_hint_marked_final(),
+    )
 }
 
 /// A ping payload size, in bytes, that fits every MTU.
@@ -223,7 +229,7 @@ fn probe_mtu_and_port(
     }
 }
 
-fn last_hop_name(walker: &PathWalker<'_>) -> String {
+fn last_hop_location(walker: &PathWalker<'_>) -> String {
     let last = walker.hops.last();
     last.map_or_else(|| walker.from.name.clone(), |hop| hop.at.clone())
 }
@@ -250,7 +256,7 @@ fn probe_for_duplicate_address(
 
     // The ping passed, but not to the intended destination. So report the predicted blockage after
     // all.
-    let blockage = predicted.or_else(|| remote_segment_blockage(walker));
+    let blockage = predicted.or_else(|| blockage_for_remote_in_other_segment(walker));
     let proof = format!("another machine replies for {}", walker.address);
     Ok(blockage.map(|blockage| blockage.with_proof(proof)))
 }
@@ -301,14 +307,14 @@ fn remote_attachment_with_own_mac<'a>(walker: &PathWalker<'a>) -> Option<&'a Att
 }
 
 /// Returns the blockage for a destination on another host that is not in the source's segment.
-fn remote_segment_blockage(walker: &PathWalker<'_>) -> Option<Blockage> {
+fn blockage_for_remote_in_other_segment(walker: &PathWalker<'_>) -> Option<Blockage> {
     let remote = remote_attachment_with_own_mac(walker)?;
     let name = &remote.owner.target;
     let network = format_network_bridge_and_vlan(remote);
     let reason =
         format!("`{name}` does not answer in this segment: it is on {network} of its host");
     let hint = "if they should communicate, attach both to one network, and see `netpipe status`";
-    Some(Blockage::new(&walker.from.name, reason, hint).with_final_hint())
+    Some(Blockage::new(&walker.from.name, reason, hint).with_hint_marked_final())
 }
 
 /// How long to listen for a second owner of an address, if this kernel answers for all neighbours.
@@ -400,7 +406,7 @@ fn check_stale_neighbour_entry(
         );
         let command = command!("ip neighbour delete", next_hop, "dev", link.name).to_string();
         Blockage::new(&walker.from.name, reason, walker.from.format_command_in_netns(&command))
-            .with_final_hint()
+            .with_hint_marked_final()
     }))
 }
 
@@ -442,7 +448,8 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
             .from
             .format_command_in_netns(&command!("ip link set", name, "mtu", path_mtu).to_string()),
     };
-    Ok(Blockage::new(last_hop_name(walker), reason, hint).with_proof("smaller packets got replies"))
+    Ok(Blockage::new(last_hop_location(walker), reason, hint)
+        .with_proof("smaller packets got replies"))
 }
 
 /// Estimates the path MTU by pinging with commonly used MTU sizes smaller than `below`. Returns the
@@ -500,9 +507,11 @@ fn diagnose_unanswered_connection(
     port: u16,
 ) -> Result<Blockage> {
     let connect_again = || connect_to_destination(walker, port).map(drop);
-    if let Some(blockage) =
-        before.confirm_drop_cause(walker, reachability::TCP_PROBE_SYN_COUNT, &connect_again)?
-    {
+    if let Some(blockage) = before.resend_probes_to_confirm_drop_cause(
+        walker,
+        reachability::TCP_PROBE_SYN_COUNT,
+        &connect_again,
+    )? {
         return Ok(blockage);
     }
     if let Some(blockage) =
@@ -542,5 +551,5 @@ fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) ->
     };
 
     let hint = format!("see what listens there: {command}");
-    Blockage::new(name, reason, hint).with_proof(proof).with_final_hint()
+    Blockage::new(name, reason, hint).with_proof(proof).with_hint_marked_final()
 }

@@ -105,7 +105,7 @@ impl HostTopology<'_> {
     /// Returns the host's address in the source's tenant, if the tenant's router forwards `outer`
     /// to the host. The router does so for ports that the host has opened at a gateway address or
     /// at the address of `host-gateway`.
-    pub fn find_host_behind_gateway(
+    pub fn find_host_ip_forwarded_from_gateway(
         &self,
         from: &TraceEndpointNetns,
         outer: SocketAddr,
@@ -123,14 +123,14 @@ impl HostTopology<'_> {
             .iter()
             .find(|record| record.is_host_target() && record.tenant.as_ref() == tenant);
         match host_attachment {
-            Some(record) => host_gateway::find_dnat_destination(self.ctx, record, outer),
+            Some(record) => host_gateway::find_host_ip_if_router_redirects(self.ctx, record, outer),
             None => Ok(None),
         }
     }
 
     /// Returns the address to trace for `host:PORT`: the host's `default_address`, unless the port
     /// is published only on other addresses.
-    pub fn host_address_for_port(
+    pub fn choose_host_ip_for_published_port(
         &self,
         from: &TraceEndpointNetns,
         default_address: IpAddr,
@@ -160,7 +160,9 @@ impl<'a> PathWalker<'a> {
         let from = self.from;
         let egress = match from.look_up_route(self.address, None, self.topology) {
             Ok(egress) => egress,
-            Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
+            Err(blockage) => {
+                return Ok((None, Some(self.replace_blockage_if_router_missing(blockage))));
+            }
         };
 
         // The walk has two halves. The first, from the source to the host, is empty if the host
@@ -170,7 +172,7 @@ impl<'a> PathWalker<'a> {
         let to = TraceEndpointNetns::open_target(self.ctx, &published.record.owner.target).ok();
         if predicted.is_none() {
             self.router = TraceEndpointNetns::open_tenant_router(self.ctx, published.record)?;
-            predicted = self.walk_port_to_container(published, to.as_ref()).err();
+            predicted = self.walk_published_port_to_container(published, to.as_ref()).err();
         }
         // A fault on the path is reported in preference to an access list's denial.
         let blockage = self.probe_published_port(published, to.as_ref(), predicted.or(denial))?;
@@ -179,7 +181,7 @@ impl<'a> PathWalker<'a> {
 
     /// Follows the path from a source container to this host, through its router or its bridge.
     fn walk_container_to_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
-        self.add_first_hop(egress);
+        self.append_source_hop_to_trace(egress);
         if let Some(blockage) = self.from.check_link_usable(&egress.link) {
             return Ok(Some(blockage));
         }
@@ -195,7 +197,7 @@ impl<'a> PathWalker<'a> {
 
     /// Follows the path from the host's port to the container. `to` is the container's namespace,
     /// or `None` if the container is not running.
-    fn walk_port_to_container(
+    fn walk_published_port_to_container(
         &mut self,
         published: &TracedPortMapping<'a>,
         to: Option<&TraceEndpointNetns>,
@@ -217,12 +219,12 @@ impl<'a> PathWalker<'a> {
                     return Err(blockage);
                 }
                 if let Some(uplink) = attachment.network.uplink_name() {
-                    self.check_uplink(attachment, &uplink)?;
+                    self.check_router_uplink_is_up(attachment, &uplink)?;
                     let detail = format!("port {host_port} is published: NAT to the router");
                     self.add_hop(host, uplink.as_str(), detail);
                 }
                 if to.is_some() {
-                    let router_link = self.require_router_link_to(attachment)?;
+                    let router_link = self.find_working_router_link_to_attachment(attachment)?;
                     self.check_router_route(inner.ip(), router_link.as_str())?;
                     self.add_hop(
                         &attachment.router_label(),
@@ -236,7 +238,7 @@ impl<'a> PathWalker<'a> {
         let to = to.ok_or_else(|| {
             let reason = format!("port {host_port} is forwarded to `{name}`, which is not running");
             let hint = format!("start it, or free the port: {}", command!("netpipe detach", name));
-            Blockage::new(host, reason, hint).with_final_hint()
+            Blockage::new(host, reason, hint).with_hint_marked_final()
         })?;
         let link = to.require_usable_link(inner.ip())?;
         self.add_hop(&name, &link.name, inner.to_string());
@@ -253,7 +255,7 @@ impl<'a> PathWalker<'a> {
         predicted: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
         let counters_before = DropCounters::read_along_path(self)?;
-        if connect_from(self.from, published.outer)? == TcpProbeResult::Accepted {
+        if probe_tcp_port_from_endpoint(self.from, published.outer)? == TcpProbeResult::Accepted {
             return Ok(None);
         }
         if let Some(blockage) = predicted {
@@ -267,7 +269,7 @@ impl<'a> PathWalker<'a> {
         let gateway_netns = self.router.as_ref().unwrap_or(&self.topology.host);
         let inner = published.inner;
         let inner_port = inner.port();
-        let reason = match connect_from(gateway_netns, inner)? {
+        let reason = match probe_tcp_port_from_endpoint(gateway_netns, inner)? {
             TcpProbeResult::Accepted => {
                 return self
                     .explain_loss_before_gateway(published, &to.name, counters_before)
@@ -283,7 +285,7 @@ impl<'a> PathWalker<'a> {
 
         let hint = format!("see what listens there: {}", to.format_command_in_netns("ss -ltn"));
         let blockage = Blockage::new(&to.name, reason, hint);
-        Ok(Some(blockage.with_proof(NOT_ACCEPTED_PROOF).with_final_hint()))
+        Ok(Some(blockage.with_proof(NOT_ACCEPTED_PROOF).with_hint_marked_final()))
     }
 
     /// Explains why the container `name` accepts connections from its gateway, but not at its published
@@ -295,10 +297,12 @@ impl<'a> PathWalker<'a> {
         before: DropCounters,
     ) -> Result<Blockage> {
         let outer = published.outer;
-        let connect_again = || connect_from(self.from, outer).map(drop);
-        if let Some(blockage) =
-            before.confirm_drop_cause(self, reachability::TCP_PROBE_SYN_COUNT, &connect_again)?
-        {
+        let connect_again = || probe_tcp_port_from_endpoint(self.from, outer).map(drop);
+        if let Some(blockage) = before.resend_probes_to_confirm_drop_cause(
+            self,
+            reachability::TCP_PROBE_SYN_COUNT,
+            &connect_again,
+        )? {
             return Ok(blockage);
         }
 
@@ -315,10 +319,13 @@ impl<'a> PathWalker<'a> {
         );
         let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
         let blockage = Blockage::new(&self.ctx.host, reason, hint);
-        Ok(blockage.with_final_hint().with_proof(NOT_ACCEPTED_PROOF))
+        Ok(blockage.with_hint_marked_final().with_proof(NOT_ACCEPTED_PROOF))
     }
 }
 
-fn connect_from(from: &TraceEndpointNetns, to: SocketAddr) -> Result<TcpProbeResult> {
+fn probe_tcp_port_from_endpoint(
+    from: &TraceEndpointNetns,
+    to: SocketAddr,
+) -> Result<TcpProbeResult> {
     from.netns.run_inside(|| reachability::probe_tcp_port(to))
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::Blockage;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
-use super::host_topology::{HostTopology, free_address_placeholder};
+use super::host_topology::{HostTopology, format_address_placeholder_hint};
 use netpipe_base::command;
 use netpipe_host::bridge::bridge_record;
 use netpipe_sys::addr::InterfaceAddress;
@@ -65,7 +65,7 @@ impl TraceEndpointNetns {
         for recorded in config.iter().flat_map(|config| &config.addresses) {
             command = command.literal("--address").word(recorded);
         }
-        let placeholder = free_address_placeholder(&address.ip);
+        let placeholder = format_address_placeholder_hint(&address.ip);
         Some(command.literal("--address").words(placeholder).to_string())
     }
 
@@ -84,8 +84,8 @@ impl TraceEndpointNetns {
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
 
-        let Some(link) = self.non_builtin_links().next() else {
-            let hint = topology.attach_command_hint(name, other);
+        let Some(link) = self.links_except_lo_and_fallback_tunnels().next() else {
+            let hint = topology.format_attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
         };
         let down_link = self.find_down_link_in_subnet(to).or((!link.up).then_some(link));
@@ -100,12 +100,12 @@ impl TraceEndpointNetns {
                 Some(record) => command!(
                     "netpipe attach",
                     name,
-                    record.link_label(),
+                    record.link_name_for_display(),
                     "ADDRESS --ifname",
                     link.name
                 )
                 .to_string(),
-                None => topology.attach_command_hint(name, other),
+                None => topology.format_attach_command_hint(name, other),
             };
             return Blockage::new(name, reason, hint);
         };
@@ -118,14 +118,14 @@ impl TraceEndpointNetns {
             let dev = self.netns_state.link_name(on_link.link).unwrap_or("INTERFACE");
             let hint = self
                 .format_command_in_netns(&command!("ip route add", subnet, "dev", dev).to_string());
-            return Blockage::new(name, reason, hint).with_final_hint();
+            return Blockage::new(name, reason, hint).with_hint_marked_final();
         }
         if let Some(destination) = destination_address {
             return self.subnet_mismatch_blockage(address, destination, topology);
         }
 
         let hint = self.missing_route_hint("default", address, topology);
-        Blockage::new(name, format!("it has no route to {to}"), hint).with_nat_as_remedy()
+        Blockage::new(name, format!("it has no route to {to}"), hint).with_may_need_nat_flag()
     }
 
     /// Returns the interface in the subnet of `to` if it is down, in which case the kernel has
@@ -163,14 +163,14 @@ impl TraceEndpointNetns {
     ) -> String {
         let router = topology.guess_gateway(self, address);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
-        let comment = format_comment_on_lasting_route(destination, &router);
+        let comment = format_persistent_route_shell_comment(destination, &router);
         let add = command!("netpipe route", self.name, "add", destination, "via", router);
         format!("{add} {comment}")
     }
 }
 
 /// Returns a shell comment for a `netpipe route` command, whose route ends when the container stops.
-pub(super) fn format_comment_on_lasting_route(destination: &str, router: &str) -> String {
+pub(super) fn format_persistent_route_shell_comment(destination: &str, router: &str) -> String {
     let option = match destination {
         "default" => format!("--gateway {router}"),
         _ => format!("--route {destination},via={router}"),

@@ -135,7 +135,7 @@ pub(super) fn trace_published_service_port(
         let backends: Vec<_> = service
             .backends
             .iter()
-            .filter(|backend| is_behind_port(backend, &host, outer))
+            .filter(|backend| is_backend_behind_published_port(backend, &host, outer))
             .collect();
         if !backends.is_empty() {
             let frontend = TracedFrontend { topology, from, service, address: outer.ip() };
@@ -148,7 +148,7 @@ pub(super) fn trace_published_service_port(
 }
 
 /// Returns whether connections to `outer` on `host` may be forwarded to `backend`.
-fn is_behind_port(backend: &BackendView, host: &str, outer: SocketAddr) -> bool {
+fn is_backend_behind_published_port(backend: &BackendView, host: &str, outer: SocketAddr) -> bool {
     let is_published = backend.ports.iter().any(|mapping| {
         // A port that is not published on every host (`fabric`) leads only to the backends on its
         // host.
@@ -171,7 +171,7 @@ fn find_host_by_address(
     if topology.address_reaches_this_host(from, ip) {
         return Some(topology.ctx.host.clone());
     }
-    if topology.ctx.fabric_overlay().is_none() || !from.is_host {
+    if topology.ctx.local_fabric_overlay_config().is_none() || !from.is_host {
         return None;
     }
 
@@ -321,7 +321,7 @@ impl TracedFrontend<'_> {
             join_with_commas(healthy)
         );
         (router_backends != *healthy)
-            .then(|| Blockage::with_repair_hint(self.router_label(), reason))
+            .then(|| Blockage::new_with_host_repair_hint(self.router_label(), reason))
     }
 
     /// Returns a blockage if the service's address does not answer, although all its backends do.
@@ -333,8 +333,8 @@ impl TracedFrontend<'_> {
         let reason = "the backends answer at their own addresses, but not at the service address";
         let attachments = self.topology.attachments_of(self.from);
         let drift = self.topology.check_router_and_nat_drift(attachments);
-        let blockage =
-            drift.unwrap_or_else(|| Blockage::with_repair_hint(self.router_label(), reason));
+        let blockage = drift
+            .unwrap_or_else(|| Blockage::new_with_host_repair_hint(self.router_label(), reason));
         Ok(Some(blockage.with_proof(proof)))
     }
 
@@ -365,13 +365,13 @@ impl TracedFrontend<'_> {
         let hint = if self.service.backends.is_empty() {
             "start a container of the service".to_owned()
         } else {
-            self.service.show_command_hint()
+            self.service.format_service_show_command()
         };
 
-        let blockage = Blockage::new(self.router_label(), reason, hint).with_final_hint();
+        let blockage = Blockage::new(self.router_label(), reason, hint).with_hint_marked_final();
         Ok(match self.probe(port)? {
             ProbeOutcome::Failed { proof } => blockage.with_proof(proof),
-            ProbeOutcome::Answered => Blockage::with_repair_hint(
+            ProbeOutcome::Answered => Blockage::new_with_host_repair_hint(
                 blockage.at,
                 format!("{}, but its address still answers", blockage.why),
             ),
@@ -396,7 +396,7 @@ impl TracedFrontend<'_> {
         );
         Some(
             Blockage::new(&ctx.host, reason, "free the port, or use another host")
-                .with_final_hint(),
+                .with_hint_marked_final(),
         )
     }
 
@@ -415,11 +415,11 @@ impl TracedFrontend<'_> {
         let dns_name = None;
         let access_lists = walker.find_access_lists_on_path(published, dns_name, Some(port));
 
-        let denial = access_lists.first_denial()?;
+        let denial = access_lists.blockage_of_first_denying_list()?;
         let has_passed = false;
         Some(TraceResult {
             to: backend.target.clone(),
-            access: access_lists.find_missing_entry(has_passed),
+            access: access_lists.find_allow_entry_needed_for_traffic(has_passed),
             ..self.build_trace_result(Some(host_port), Some(denial))
         })
     }
@@ -448,7 +448,7 @@ impl TracedFrontend<'_> {
                     "see what listens there: {}",
                     command!("netpipe exec", backend.target, "-- ss -ltn")
                 );
-                return Blockage::new(&backend.target, reason, hint).with_final_hint();
+                return Blockage::new(&backend.target, reason, hint).with_hint_marked_final();
             }
         }
 
@@ -466,7 +466,9 @@ impl TracedFrontend<'_> {
         let drift = self.topology.check_router_and_nat_drift(
             healthy.iter().filter_map(|backend| self.backend_attachment(backend)),
         );
-        drift.unwrap_or_else(|| Blockage::new(self.router_label(), reason, hint).with_final_hint())
+        drift.unwrap_or_else(|| {
+            Blockage::new(self.router_label(), reason, hint).with_hint_marked_final()
+        })
     }
 
     /// Describes the frontend as a destination, which has no namespace or attachment of its own.
@@ -493,7 +495,7 @@ impl TracedFrontend<'_> {
         let source = egress.as_ref().and_then(|egress| egress.source);
 
         if let Some(egress) = &egress {
-            walker.add_first_hop(egress);
+            walker.append_source_hop_to_trace(egress);
         }
         if let Some(HostPort { host, port }) = published {
             walker.add_hop(host, "", format!("port {port} is published: NAT to the router"));

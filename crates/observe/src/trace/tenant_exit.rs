@@ -31,7 +31,7 @@ impl PathWalker<'_> {
         let host = self.ctx.host.as_str();
         // If the exit has no usable path at all, its fault is certainly why the packets are lost.
         let fault = ExitFault::detect(tenant_exit)
-            .map(|fault| Blockage::new(host, fault.message, fault.hint).with_final_hint());
+            .map(|fault| Blockage::new(host, fault.message, fault.hint).with_hint_marked_final());
         let Ok(exit_path) = &tenant_exit.egress_path else {
             return Ok(fault.map(|blockage| Blockage { is_certain: true, ..blockage }));
         };
@@ -40,7 +40,7 @@ impl PathWalker<'_> {
             Some(required) => required.link.to_string(),
             None => match topology.host.look_up_route(destination, self.to, topology) {
                 Ok(host_route) => host_route.link.name,
-                Err(blockage) => return Ok(Some(blockage.with_final_hint())),
+                Err(blockage) => return Ok(Some(blockage.with_hint_marked_final())),
             },
         };
 
@@ -52,7 +52,7 @@ impl PathWalker<'_> {
         );
         self.add_hop(host, &outgoing_link, detail);
 
-        let blockage = self.check_host_firewall(SimulatedFlow::new_routed(
+        let blockage = self.find_host_firewall_ping_blockage(SimulatedFlow::new_routed(
             uplink.as_str(),
             tenant_exit.address,
             &outgoing_link,

@@ -75,7 +75,7 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(blockage));
         }
         self.router = TraceEndpointNetns::open_tenant_router(self.ctx, attachment.record)?;
-        Ok(self.require_router_link_to(attachment).err())
+        Ok(self.find_working_router_link_to_attachment(attachment).err())
     }
 
     pub(super) fn walk_through_router(
@@ -112,7 +112,7 @@ impl<'a> PathWalker<'a> {
 
     /// Returns the router's link toward an attachment (the attachment's router port, or the link
     /// into its VLAN), or a blockage if that link does not work.
-    pub(super) fn require_router_link_to(
+    pub(super) fn find_working_router_link_to_attachment(
         &self,
         attachment: TenantAttachment<'_>,
     ) -> TraceStepResult<IfName> {
@@ -128,7 +128,7 @@ impl<'a> PathWalker<'a> {
     ) -> TraceStepResult {
         let Some(router) = &self.router else {
             let reason = format!("the router of tenant `{}` is missing", attachment.tenant);
-            return Err(Blockage::with_repair_hint(&self.ctx.host, reason));
+            return Err(Blockage::new_with_host_repair_hint(&self.ctx.host, reason));
         };
         let state = match router.link_by_name(name) {
             None => "is missing",
@@ -136,7 +136,7 @@ impl<'a> PathWalker<'a> {
             Some(link) if !link.carrier => "has no carrier: its other end is down",
             Some(_) => return Ok(()),
         };
-        Err(Blockage::with_repair_hint(&router.name, format!("`{name}` {state}")))
+        Err(Blockage::new_with_host_repair_hint(&router.name, format!("`{name}` {state}")))
     }
 
     pub(super) fn check_router_route(&self, ip: IpAddr, link: &str) -> TraceStepResult {
@@ -148,10 +148,14 @@ impl<'a> PathWalker<'a> {
             return Ok(());
         }
         let reason = format!("its route to {ip} by `{link}` is missing");
-        Err(Blockage::with_repair_hint(&router.name, reason))
+        Err(Blockage::new_with_host_repair_hint(&router.name, reason))
     }
 
-    fn router_bridge_or_link(&self, network: &ObservedManagedNetwork, link: IfName) -> IfName {
+    fn router_bridge_name_or_fallback_link(
+        &self,
+        network: &ObservedManagedNetwork,
+        link: IfName,
+    ) -> IfName {
         let bridge = names::layer2_bridge_ifname(&network.name);
         match &self.router {
             Some(router) if router.link_by_name(bridge.as_str()).is_some() => bridge,
@@ -163,7 +167,7 @@ impl<'a> PathWalker<'a> {
     /// container on another host. Returns a blockage if that host or its tunnel has a fault.
     pub(super) fn probe_fabric_tunnel(&self) -> Result<Option<Blockage>> {
         let remote = self.remote_attachment.filter(|remote| remote.tenant.is_some());
-        let Some((remote, overlay)) = remote.zip(self.ctx.fabric_overlay()) else {
+        let Some((remote, overlay)) = remote.zip(self.ctx.local_fabric_overlay_config()) else {
             return Ok(None);
         };
 
@@ -177,14 +181,14 @@ impl<'a> PathWalker<'a> {
             .and_then(|host| fabric::explain_fault_in_host_status(&overlay, &host));
         let location = format!("fabric to {}", remote.owner.host);
         Ok(fault.map(|finding| {
-            Blockage::new(location, &finding.detail, finding.fix_hint()).with_final_hint()
+            Blockage::new(location, &finding.detail, finding.fix_hint()).with_hint_marked_final()
         }))
     }
 
     /// Explains why a container on another host does not respond, although the tunnel to that host
     /// works.
     pub(super) fn silent_remote_target_blockage(&self) -> Option<Blockage> {
-        let is_in_fabric = self.ctx.fabric_overlay().is_some();
+        let is_in_fabric = self.ctx.local_fabric_overlay_config().is_some();
         let attachment = self.remote_attachment?;
         if !is_in_fabric || attachment.tenant.is_none() {
             return None;
@@ -201,7 +205,7 @@ impl<'a> PathWalker<'a> {
                 reason,
                 format!("on {host}: {}", command!("netpipe check", target)),
             )
-            .with_final_hint(),
+            .with_hint_marked_final(),
         )
     }
 
@@ -232,10 +236,10 @@ impl<'a> PathWalker<'a> {
         };
 
         let destination_link = destination_netns.require_usable_link(ip)?;
-        let router_link = self.require_router_link_to(destination_attachment)?;
+        let router_link = self.find_working_router_link_to_attachment(destination_attachment)?;
         self.check_router_route(
             ip,
-            self.router_bridge_or_link(network, router_link.clone()).as_str(),
+            self.router_bridge_name_or_fallback_link(network, router_link.clone()).as_str(),
         )?;
         self.add_hop(&source_attachment.router_label(), router_link.as_str(), detail);
 
@@ -277,7 +281,9 @@ impl<'a> PathWalker<'a> {
 
         // The destination is on another host of the fabric, so the router must send the packets
         // into its VXLAN link.
-        if let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) {
+        if let Some((remote, overlay)) =
+            self.remote_attachment.zip(self.ctx.local_fabric_overlay_config())
+        {
             let link = names::routed_vxlan_ifname();
             self.check_router_link_up(attachment, link.as_str())?;
             self.check_router_route(ip, link.as_str())?;
@@ -289,7 +295,8 @@ impl<'a> PathWalker<'a> {
         if !network.spec.is_routed() || network.spec.layer2 {
             // Other machines on the network's layer 2 segment have no records, so an address
             // without a record may still exist.
-            let link = self.router_bridge_or_link(network, names::vlan_link_ifname(name));
+            let link =
+                self.router_bridge_name_or_fallback_link(network, names::vlan_link_ifname(name));
             self.add_hop(&attachment.router_label(), link.as_str(), detail);
             return Ok(());
         }
@@ -302,7 +309,7 @@ impl<'a> PathWalker<'a> {
             None => format!("no running container of network `{name}` has {ip}"),
         };
         let hint = command!("netpipe list --tenant", attachment.tenant).to_string();
-        Err(Blockage::new(attachment.router_label(), reason, hint).with_final_hint())
+        Err(Blockage::new(attachment.router_label(), reason, hint).with_hint_marked_final())
     }
 
     /// Follows the path out of the router. Returns the uplink's host end, and the source address
@@ -322,10 +329,10 @@ impl<'a> PathWalker<'a> {
                  --internal",
                 self.from.name
             );
-            return Err(self.mark_intended_blockage(attachment.router_label(), reason, hint));
+            return Err(self.record_blocked_by_design(attachment.router_label(), reason, hint));
         };
 
-        self.check_uplink(attachment, &uplink)?;
+        self.check_router_uplink_is_up(attachment, &uplink)?;
         self.check_router_route(ip, names::ROUTER_UPLINK_IFNAME)?;
 
         // The router replaces the source address with one that is derived from the tenant's number.
@@ -336,7 +343,7 @@ impl<'a> PathWalker<'a> {
         Ok((uplink, source))
     }
 
-    pub(super) fn check_uplink(
+    pub(super) fn check_router_uplink_is_up(
         &self,
         attachment: TenantAttachment<'_>,
         name: &IfName,
@@ -347,7 +354,7 @@ impl<'a> PathWalker<'a> {
             Some(_) => return self.check_router_link_up(attachment, names::ROUTER_UPLINK_IFNAME),
         };
         let reason = format!("`{name}`, the uplink of tenant `{}`, is {state}", attachment.tenant);
-        Err(Blockage::with_repair_hint(&self.ctx.host, reason))
+        Err(Blockage::new_with_host_repair_hint(&self.ctx.host, reason))
     }
 
     fn walk_to_external_address(
@@ -379,7 +386,7 @@ impl<'a> PathWalker<'a> {
             let reason = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
                 "this is by design: for example, only the host may use a cloud's metadata service";
-            return Err(self.mark_intended_blockage(
+            return Err(self.record_blocked_by_design(
                 attachment.router_label(),
                 reason,
                 hint.into(),
@@ -399,7 +406,7 @@ impl<'a> PathWalker<'a> {
                     "--in 'PORT from NAME'"
                 )
             );
-            return Err(self.mark_intended_blockage(self.ctx.host.clone(), reason, hint));
+            return Err(self.record_blocked_by_design(self.ctx.host.clone(), reason, hint));
         }
         Ok(uplink_and_source)
     }
@@ -415,8 +422,10 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
-        if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
-            return Ok(Some(Blockage::with_repair_hint(
+        if forwarding::find_sysctl_blocking_forwarding(IpFamily::from_ip(ip), uplink.as_str())
+            .is_some()
+        {
+            return Ok(Some(Blockage::new_with_host_repair_hint(
                 host,
                 "this host does not forward packets",
             )));
@@ -427,7 +436,7 @@ impl<'a> PathWalker<'a> {
 
         let onward_route = match topology.host.look_up_route(ip, self.to, topology) {
             Ok(onward_route) => onward_route,
-            Err(blockage) => return Ok(Some(blockage.with_final_hint())),
+            Err(blockage) => return Ok(Some(blockage.with_hint_marked_final())),
         };
         let egress_name = onward_route.link.name.clone();
         self.add_hop(
@@ -441,7 +450,7 @@ impl<'a> PathWalker<'a> {
         }
         // If the destination is another machine, keep the host's route for the later probes.
         self.host_egress = self.to.is_none().then_some(onward_route);
-        self.check_host_firewall(SimulatedFlow::new_routed(
+        self.find_host_firewall_ping_blockage(SimulatedFlow::new_routed(
             uplink.as_str(),
             source,
             &egress_name,
@@ -449,19 +458,19 @@ impl<'a> PathWalker<'a> {
         ))
     }
 
-    fn mark_intended_blockage(
+    fn record_blocked_by_design(
         &mut self,
         location: String,
         reason: String,
         hint: String,
     ) -> Blockage {
         self.is_blocked_by_design = true;
-        Blockage::new(location, reason, hint).with_final_hint()
+        Blockage::new(location, reason, hint).with_hint_marked_final()
     }
 
     /// Probes a path that is blocked by design, and returns the blockage only if the probe fails
     /// too. Drop counters are not read, because they would add nothing to the known reason.
-    pub(super) fn probe_intended_blockage(
+    pub(super) fn confirm_intended_blockage_by_probe(
         &self,
         blockage: Blockage,
         port: Option<u16>,

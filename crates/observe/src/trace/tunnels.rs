@@ -21,12 +21,12 @@ use crate::tunnels::topology::{
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::{Result, command};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
-use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
+use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
 /// Keeps only the `probers` that satisfy `is_preferred`, or all of them if none does.
-fn retain_if_any(
+fn keep_preferred_probers_or_all(
     probers: &mut Vec<TunnelProber<'_>>,
     is_preferred: impl Fn(&TunnelProber<'_>) -> bool,
 ) {
@@ -64,7 +64,7 @@ impl<'a> PathWalker<'a> {
         if !first_prober.local_end.carries_vlan(vlan) {
             return Ok(None);
         }
-        if let Some(fault) = self.find_record_mismatch(&first_prober, &probers, vlan) {
+        if let Some(fault) = self.find_worst_tunnel_config_mismatch(&first_prober, &probers, vlan) {
             return Ok(Some(self.tunnel_fault_to_blockage(fault)));
         }
 
@@ -74,7 +74,7 @@ impl<'a> PathWalker<'a> {
             self.add_hop(&self.ctx.host, first_prober.local_end.record.name.as_str(), detail);
         }
         let firewall_result = self.check_underlay_firewalls(&probers);
-        self.prepare_for_unanswered_probes(&first_prober, probers);
+        self.save_fallback_diagnosis_and_tunnels(&first_prober, probers);
         firewall_result
     }
 
@@ -88,7 +88,7 @@ impl<'a> PathWalker<'a> {
         source_port: &TracedBridgePort,
         vlan: u16,
     ) -> Vec<TunnelProber<'a>> {
-        let mut probers = self.topology.tunnels().local_tunnels_per_remote(self.ctx);
+        let mut probers = self.topology.tunnels().build_prober_per_tunnel_remote(self.ctx);
         let Ok(bridge) = source_port.bridge.name.parse::<IfName>() else {
             return Vec::new();
         };
@@ -97,8 +97,10 @@ impl<'a> PathWalker<'a> {
         // Prefer the tunnels that carry the VLAN, and among those the ones that end on the
         // destination's host. If none ends there, any other tunnel may lead there through an
         // intermediate host.
-        retain_if_any(&mut probers, |prober| prober.local_end.carries_vlan(vlan));
-        retain_if_any(&mut probers, |prober| self.leads_to_destination_host(prober));
+        keep_preferred_probers_or_all(&mut probers, |prober| prober.local_end.carries_vlan(vlan));
+        keep_preferred_probers_or_all(&mut probers, |prober| {
+            self.leads_to_destination_host(prober)
+        });
         probers
     }
 
@@ -115,7 +117,7 @@ impl<'a> PathWalker<'a> {
 
     /// Returns the most severe mismatch between the tunnels' records, unless a broadcast that is simulated
     /// on those records reaches the destination.
-    fn find_record_mismatch(
+    fn find_worst_tunnel_config_mismatch(
         &self,
         first_prober: &TunnelProber<'_>,
         probers: &[TunnelProber<'_>],
@@ -161,7 +163,7 @@ impl<'a> PathWalker<'a> {
     }
 
     /// Saves the explanation to report if the probes get no reply, and the tunnels to probe in that case.
-    fn prepare_for_unanswered_probes(
+    fn save_fallback_diagnosis_and_tunnels(
         &mut self,
         first_prober: &TunnelProber<'_>,
         probers: Vec<TunnelProber<'a>>,
@@ -187,7 +189,7 @@ impl<'a> PathWalker<'a> {
         let record = ctx.registry().ok()?.tunnel(name).ok()??;
         let first_difference = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
         let reason = format!("tunnel `{name}` differs from its record: {first_difference}");
-        Some(Blockage::with_repair_hint(&ctx.host, reason))
+        Some(Blockage::new_with_host_repair_hint(&ctx.host, reason))
     }
 
     /// Converts a fault into a blockage that keeps the fault's hint, and that takes precedence over
@@ -195,7 +197,7 @@ impl<'a> PathWalker<'a> {
     fn tunnel_fault_to_blockage(&self, fault: TunnelFault) -> Blockage {
         Blockage {
             is_certain: true,
-            ..Blockage::new(&self.ctx.host, fault.detail, fault.hint).with_final_hint()
+            ..Blockage::new(&self.ctx.host, fault.detail, fault.hint).with_hint_marked_final()
         }
     }
 
@@ -237,8 +239,8 @@ impl<'a> PathWalker<'a> {
         let bridge = source_port.as_ref().map(|port| &port.bridge);
         // If the source is the host itself, its outgoing link may be the bridge.
         let bridge = bridge.or(self.from.is_host.then_some(&egress.link))?;
-        let mut live_bridge = LiveBridge::read(self.ctx, &bridge.name)?;
-        live_bridge.note_fabric_ports(self.ctx).ok()?;
+        let mut live_bridge = BridgeForwardingSnapshot::read(self.ctx, &bridge.name)?;
+        live_bridge.tag_fabric_router_ports_in_snapshot(self.ctx).ok()?;
         probe_for_loop(&live_bridge, &self.ctx.interrupt)
             .map(|fault| self.tunnel_fault_to_blockage(fault))
     }
@@ -261,7 +263,10 @@ impl<'a> PathWalker<'a> {
 
     /// Detects a destination on another host that is in a different network than the source,
     /// although both networks have the same subnet.
-    pub(super) fn check_separate_networks(&self, destination_name: &str) -> Option<Blockage> {
+    pub(super) fn diagnose_two_networks_with_same_subnet(
+        &self,
+        destination_name: &str,
+    ) -> Option<Blockage> {
         let remote = self
             .remote_attachment
             .filter(|record| !self.is_address_only && record.tenant.is_none())?;
@@ -303,7 +308,7 @@ impl<'a> PathWalker<'a> {
             "`{from}` and `{destination_name}` are in separate networks: {source_network}, and {remote_network}"
         );
         let hint = "this is by design; if they should communicate, attach both to one more network";
-        Some(Blockage::new(from, reason, hint).with_final_hint())
+        Some(Blockage::new(from, reason, hint).with_hint_marked_final())
     }
 
     fn check_underlay_firewall(&self, prober: &TunnelProber<'_>) -> Result<Option<Blockage>> {
@@ -332,7 +337,7 @@ impl<'a> PathWalker<'a> {
     ) -> Option<Blockage> {
         let bridge_name = &source_port.bridge.name;
         let vlan = source_port.segment.pvid();
-        let live_bridge = LiveBridge::read(self.ctx, bridge_name)?;
+        let live_bridge = BridgeForwardingSnapshot::read(self.ctx, bridge_name)?;
 
         // Pick the uplink to name in an explanation: the likely tunnel's port, or else the first.
         let likely_port = likely_tunnel.and_then(|prober| prober.port).map(|(_bridge, port)| port);
@@ -369,7 +374,7 @@ impl<'a> PathWalker<'a> {
     fn explain_vlan_not_carried(
         &self,
         source_port: &TracedBridgePort,
-        uplink: &LiveBridgePort,
+        uplink: &BridgePortForwardingSnapshot,
         uplink_name: &str,
     ) -> Option<Blockage> {
         let name = &source_port.bridge.name;
@@ -395,8 +400,8 @@ impl<'a> PathWalker<'a> {
     fn explain_uplink_not_forwarding(
         &self,
         source_port: &TracedBridgePort,
-        live_bridge: &LiveBridge,
-        uplink: &LiveBridgePort,
+        live_bridge: &BridgeForwardingSnapshot,
+        uplink: &BridgePortForwardingSnapshot,
     ) -> Option<Blockage> {
         let uplink_link = uplink.link.clone()?;
         if let Some(vlan) = source_port.segment.pvid()

@@ -33,7 +33,7 @@ impl PathWalker<'_> {
         }
         match route {
             Ok(egress) => Ok((egress.source, self.walk_and_probe(&egress, access_lists, port)?)),
-            Err(no_route) => Ok((None, Some(self.blame_missing_router(no_route)))),
+            Err(no_route) => Ok((None, Some(self.replace_blockage_if_router_missing(no_route)))),
         }
     }
 
@@ -87,19 +87,22 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
-        self.may_ping = access_lists.allow_pings();
-        let blockage =
-            match self.choose_probes(predicted_blockage, access_lists.first_denial(), port) {
-                ProbePlan::ConfirmIntended(blockage) => {
-                    self.probe_intended_blockage(blockage, port)?
-                }
-                ProbePlan::TcpOnly(port) => {
-                    probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
-                }
-                ProbePlan::Full(predicted) => {
-                    probing::probe_path_and_explain_loss(self, egress, predicted, port)?
-                }
-            };
+        self.may_ping = access_lists.do_all_lists_allow_pings();
+        let blockage = match self.choose_probes(
+            predicted_blockage,
+            access_lists.blockage_of_first_denying_list(),
+            port,
+        ) {
+            ProbePlan::ConfirmIntended(blockage) => {
+                self.confirm_intended_blockage_by_probe(blockage, port)?
+            }
+            ProbePlan::TcpOnly(port) => {
+                probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
+            }
+            ProbePlan::Full(predicted) => {
+                probing::probe_path_and_explain_loss(self, egress, predicted, port)?
+            }
+        };
 
         // A walk may stop short of the destination, as at another machine's gateway. The probes
         // have arrived, so the displayed path is completed.
@@ -111,7 +114,7 @@ impl PathWalker<'_> {
 
     /// Replaces a "no route" blockage with the missing tenant router, if that is the cause:
     /// deleting a router also deletes the source's link.
-    pub(super) fn blame_missing_router(&self, blockage: Blockage) -> Blockage {
+    pub(super) fn replace_blockage_if_router_missing(&self, blockage: Blockage) -> Blockage {
         let tenant = self.topology.tenant_on_route_to(self.from, self.address);
         let missing = tenant.and_then(|tenant| self.topology.check_router_exists(tenant));
         missing.unwrap_or(blockage)
@@ -121,7 +124,7 @@ impl PathWalker<'_> {
     /// would stop every packet.
     fn walk_configured_path(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
         let from = self.from;
-        self.add_first_hop(egress);
+        self.append_source_hop_to_trace(egress);
         if let Some(blockage) =
             from.check_link_usable(&egress.link).or_else(|| self.check_source_port_security(egress))
         {
@@ -133,7 +136,7 @@ impl PathWalker<'_> {
         }
 
         let blockage = if from.is_host {
-            self.walk_from_host(egress)?
+            self.trace_path_from_host(egress)?
         } else if let Some(gateway) = egress.gateway {
             self.walk_via_gateway(egress, gateway)?
         } else {

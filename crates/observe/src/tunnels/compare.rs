@@ -56,11 +56,11 @@ impl TunnelFault {
         self
     }
 
-    pub fn warning_only_if(self, is_risk: bool) -> Self {
+    pub fn with_warning_only_flag(self, is_risk: bool) -> Self {
         Self { is_risk, ..self }
     }
 
-    fn doubtful_if(mut self, is_doubtful: bool) -> Self {
+    fn with_doubtful_flag(mut self, is_doubtful: bool) -> Self {
         self.is_doubtful = is_doubtful;
         self
     }
@@ -70,7 +70,7 @@ impl TunnelFault {
         self
     }
 
-    fn limited_to_vlan(mut self, vlan: u16) -> Self {
+    fn with_affected_vlan(mut self, vlan: u16) -> Self {
         self.vlan = Some(vlan);
         self
     }
@@ -89,14 +89,14 @@ impl TunnelTopology {
             return Vec::from_iter(self.explain_missing_remote_end(local_end, remote_address));
         };
         if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
-            return vec![self.explain_mismatch(local_end, remote_end).doubtful()];
+            return vec![self.explain_tunnel_encap_mismatch(local_end, remote_end).doubtful()];
         }
         // The remote end does not send to this host. If it sends to an address that no recorded end
         // has, that may be this host's address as seen through NAT.
         if !remote_end.has_as_remote(local_end) {
             let is_unknown = |ip| self.ends_at_address(ip).next().is_none();
             let may_be_nat = remote_end.record.remotes().any(is_unknown);
-            return vec![missing_peer_fault(remote_end, local_end).doubtful_if(may_be_nat)];
+            return vec![missing_peer_fault(remote_end, local_end).with_doubtful_flag(may_be_nat)];
         }
 
         // The ends match, so check the VLANs in use, and some of those that only one end carries.
@@ -137,7 +137,11 @@ impl TunnelTopology {
         Some(fault)
     }
 
-    fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
+    fn explain_tunnel_encap_mismatch(
+        &self,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
+    ) -> TunnelFault {
         let (local_kind, local_key, local_port) = local_end.kind_key_and_port();
         let (remote_kind, remote_key, remote_port) = remote_end.kind_key_and_port();
         let (setting, local_value, remote_value) = if local_kind != remote_kind {
@@ -167,7 +171,7 @@ impl TunnelTopology {
                 local_works || (!remote_works && local_end.record.host > remote_end.record.host);
             let (end_to_change, value) =
                 if change_remote { (remote_end, local_value) } else { (local_end, remote_value) };
-            readd_tunnel_with_option_hint(&end_to_change.record, &format!("{setting} {value}"))
+            format_hint_to_readd_tunnel(&end_to_change.record, &format!("{setting} {value}"))
         };
         TunnelFault::new(detail, hint)
     }
@@ -213,8 +217,8 @@ impl TunnelTopology {
              tunnel list` on both";
         Some(
             TunnelFault::new(detail, hint)
-                .warning_only_if(evidence == Evidence::Weak)
-                .limited_to_vlan(vlan),
+                .with_warning_only_flag(evidence == Evidence::Weak)
+                .with_affected_vlan(vlan),
         )
     }
 
@@ -274,8 +278,11 @@ impl TunnelTopology {
 
         // Ignore the default VLAN, which every port is in without being configured for it. Two
         // trunks that both lack a VLAN may leave it to the fabric or a switch, or have forgotten it.
-        let is_listed = lists_vlan(local_end, vlan) || lists_vlan(remote_end, vlan);
-        if vlan == DEFAULT_VLAN || !(is_listed || self.is_left_out(local_end, remote_end, vlan)) {
+        let is_listed =
+            tunnel_end_lists_vlan(local_end, vlan) || tunnel_end_lists_vlan(remote_end, vlan);
+        if vlan == DEFAULT_VLAN
+            || !(is_listed || self.is_needed_vlan_omitted_from_trunks(local_end, remote_end, vlan))
+        {
             return None;
         }
         // A missing VLAN matters if it has containers on both hosts. On a trunk between just two
@@ -304,14 +311,19 @@ impl TunnelTopology {
              of {remote_label} are {remote_vlans}"
         );
 
-        let hint = add_vlan_hint(local_end, remote_end, VlanId::new(vlan)?);
+        let hint = format_hint_to_add_tunnel_vlan(local_end, remote_end, VlanId::new(vlan)?);
         let fault = TunnelFault::new(detail, hint);
-        Some(fault.warning_only_if(!is_needed).doubtful().limited_to_vlan(vlan))
+        Some(fault.with_warning_only_flag(!is_needed).doubtful().with_affected_vlan(vlan))
     }
 
     /// Returns whether both ends are trunks, and a named network has containers in `vlan` at both
     /// that nothing else can connect.
-    fn is_left_out(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd, vlan: u16) -> bool {
+    fn is_needed_vlan_omitted_from_trunks(
+        &self,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
+        vlan: u16,
+    ) -> bool {
         let list_networks = |end: &TunnelEnd| {
             let records = self.attachments_in_vlan(end.host_bridge_vlan(vlan)).into_iter();
             let names = records.filter_map(attachment_non_default_network_name);
@@ -346,7 +358,7 @@ impl TunnelTopology {
             .find(|peer| self.is_any_used_vlan_cut_off(local_end, peer))?;
         Some(
             missing_peer_fault(local_end, missing_peer)
-                .warning_only_if(!remote_end.record.is_mesh()),
+                .with_warning_only_flag(!remote_end.record.has_bridge_port_per_remote_host()),
         )
     }
 
@@ -385,14 +397,14 @@ impl TunnelTopology {
         let detail =
             format!("tunnel `{name}` has the MTU {local_mtu}, and {remote_label} has {remote_mtu}");
         let fault = TunnelFault::new(detail, mtu_change_hint(&larger_end.record, smaller_mtu))
-            .warning_only_if(container_packets_fit);
+            .with_warning_only_flag(container_packets_fit);
         let differs_by_more_than_tag = local_mtu.abs_diff(remote_mtu) > VLAN_TAG_BYTES;
         let is_harmless = container_packets_fit && larger_end.record.ovs;
         (differs_by_more_than_tag && !is_harmless).then_some(fault)
     }
 }
 
-fn lists_vlan(end: &TunnelEnd, vlan: u16) -> bool {
+fn tunnel_end_lists_vlan(end: &TunnelEnd, vlan: u16) -> bool {
     end.vlan_ids().any(|id| id == vlan)
 }
 
@@ -400,9 +412,14 @@ fn is_trunk_with_one_remote(end: &TunnelEnd) -> bool {
     end.record.remotes().count() == 1 && end.is_trunk()
 }
 
-fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> String {
+fn format_hint_to_add_tunnel_vlan(
+    local_end: &TunnelEnd,
+    remote_end: &TunnelEnd,
+    id: VlanId,
+) -> String {
     // If both lack it, each host reports its own end.
-    let lacking_end = if lists_vlan(local_end, id.get()) { remote_end } else { local_end };
+    let lacking_end =
+        if tunnel_end_lists_vlan(local_end, id.get()) { remote_end } else { local_end };
     let host = &lacking_end.record.host;
     let port = &lacking_end.record.name;
 
@@ -425,7 +442,7 @@ fn format_or_none(value: Option<impl ToString>) -> String {
 /// Returns an attachment's network name, or `None` if the network is merely the default network
 /// that is named after the attachment's bridge.
 fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
-    let implied = NetworkName::default_for_link(&record.link, record.access_vlan());
+    let implied = NetworkName::default_network_name_for_link(&record.link, record.access_vlan());
     record.network.as_ref().filter(|name| **name != implied)
 }
 
@@ -509,7 +526,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
 
 /// Returns a hint to add a tunnel again with another `setting`. The hint is prose, because a
 /// command derived from the record would drop the settings that the record lacks.
-fn readd_tunnel_with_option_hint(
+fn format_hint_to_readd_tunnel(
     TunnelRecord { host, name, .. }: &TunnelRecord,
     setting: &str,
 ) -> String {
@@ -527,6 +544,6 @@ pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
     if record.ovs {
         format!("on `{host}`: repeat each `attach` command with {option} --exact")
     } else {
-        readd_tunnel_with_option_hint(record, &option)
+        format_hint_to_readd_tunnel(record, &option)
     }
 }

@@ -16,7 +16,9 @@ use std::time::Instant;
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::loop_detection::{LOOP_FIX_HINT, LiveBridge, LiveBridgePort, LoopProbeWait};
+use netpipe_host::loop_detection::{
+    BridgeForwardingSnapshot, BridgePortForwardingSnapshot, LOOP_FIX_HINT, LoopProbeWait,
+};
 use netpipe_host::tunnel;
 use netpipe_lookup::underlay::resolve_for_tunnel_peer;
 use netpipe_registry::record::AttachmentRecord;
@@ -34,7 +36,7 @@ use topology::{TunnelEnd, TunnelTopology};
 pub struct TunnelTopologySnapshot {
     pub topology: TunnelTopology,
     /// This host's bridges that have tunnels.
-    pub bridges: BTreeMap<IfName, LiveBridge>,
+    pub bridges: BTreeMap<IfName, BridgeForwardingSnapshot>,
     /// The database of the tunnels that use Open vSwitch.
     ovsdb: Option<OvsdbRemote>,
 }
@@ -55,7 +57,8 @@ impl TunnelTopologySnapshot {
 
         let names =
             BTreeSet::from_iter(local_records.iter().filter_map(|record| record.bridge.as_ref()));
-        snapshot.bridges = LiveBridge::read_all(ctx, &links::list(&mut netlink)?, &names);
+        snapshot.bridges =
+            BridgeForwardingSnapshot::read_all(ctx, &links::list(&mut netlink)?, &names);
 
         let all_records = ctx.registry()?.read_all_hosts_records()?;
         let remote_records =
@@ -75,25 +78,27 @@ impl TunnelTopologySnapshot {
 
         snapshot.topology.attachments = all_records.attachments.records;
         snapshot.topology.attachments.retain(is_on_bridge_without_trunk);
-        snapshot.note_vlans_with_other_path(ctx)?;
+        snapshot.record_vlans_having_non_tunnel_path(ctx)?;
         Ok(snapshot)
     }
 
-    fn note_vlans_with_other_path(&mut self, ctx: &Context) -> Result<()> {
+    fn record_vlans_having_non_tunnel_path(&mut self, ctx: &Context) -> Result<()> {
         let topology = &mut self.topology;
         let own_ends = topology.ends.iter().filter(|end| end.record.host == ctx.host);
-        let links = own_ends.flat_map(|end| end.record.per_link_records());
+        let links = own_ends.flat_map(|end| end.record.split_into_record_per_link());
         let tunnel_ports = BTreeSet::from_iter(links.map(|link| link.name.to_string()));
         let records = topology.attachments.iter();
         let records = records.filter(|record| record.owner.host == ctx.host);
         let used = records.filter_map(|record| Some((&record.link, record.access_vlan()?)));
 
         for bridge in self.bridges.values_mut() {
-            bridge.note_fabric_ports(ctx)?;
+            bridge.tag_fabric_router_ports_in_snapshot(ctx)?;
         }
         for (name, vlan) in BTreeSet::from_iter(used) {
             if let Some(bridge) = self.bridges.get(name)
-                && bridge.loop_ports(Some(vlan)).any(|port| !tunnel_ports.contains(&port.name))
+                && bridge
+                    .list_ports_that_may_loop_in_vlan(Some(vlan))
+                    .any(|port| !tunnel_ports.contains(&port.name))
             {
                 let vlans = topology.vlans_with_other_path.entry(name.clone());
                 vlans.or_default().insert(vlan);
@@ -102,19 +107,22 @@ impl TunnelTopologySnapshot {
         Ok(())
     }
 
-    fn find_bridge_port(&self, record: &TunnelRecord) -> Option<(&LiveBridge, &LiveBridgePort)> {
+    fn find_bridge_port(
+        &self,
+        record: &TunnelRecord,
+    ) -> Option<(&BridgeForwardingSnapshot, &BridgePortForwardingSnapshot)> {
         let bridge = self.bridges.get(record.bridge.as_ref()?)?;
         let port = bridge.uplinks().find(|port| port.name == record.name.as_str())?;
         Some((bridge, port))
     }
 
-    pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
+    pub fn build_prober_per_tunnel_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
         let topology = &self.topology;
         let started_at = Instant::now();
         let mut probers = Vec::new();
         for local_end in topology.ends.iter().filter(|end| end.record.host == ctx.host) {
             // A tunnel may consist of one link for each remote, and each link is a bridge port.
-            for link_record in local_end.record.per_link_records() {
+            for link_record in local_end.record.split_into_record_per_link() {
                 probers.extend(link_record.remotes().map(|remote| TunnelProber {
                     topology,
                     local_end,
@@ -176,7 +184,10 @@ fn is_on_bridge_without_trunk(record: &AttachmentRecord) -> bool {
     matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !is_trunk
 }
 
-pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
+pub fn probe_for_loop(
+    bridge: &BridgeForwardingSnapshot,
+    interrupt: &Interrupt,
+) -> Option<TunnelFault> {
     let found = bridge.probe_for_loop(LoopProbeWait::Long, interrupt)?;
     let detail = format!("there is a loop: {}", found.evidence);
     let hint = found
@@ -187,10 +198,13 @@ pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<Tunn
 
 /// Detects a VLAN whose uplinks are all blocked by the spanning tree. That can happen because STP
 /// is unaware of VLANs.
-pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
+pub fn find_vlan_cut_off_by_stp(
+    bridge: &BridgeForwardingSnapshot,
+    vlan: u16,
+) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;
-    let is_blocked = |port: &LiveBridgePort| {
+    let is_blocked = |port: &BridgePortForwardingSnapshot| {
         port.link.as_ref().is_some_and(|link| link.port_state == Some(BR_STATE_BLOCKING))
     };
 

@@ -24,21 +24,21 @@ const MAX_ROUTED_TARGETS: usize = 4;
 impl TunnelProber<'_> {
     /// Returns whether a machine answers ARP through the tunnel. The answers through `gre`, which has no ARP, show
     /// only in its link's counters.
-    pub(super) fn ask_neighbours(&self) -> bool {
+    pub(super) fn probe_neighbours_through_tunnel(&self) -> bool {
         if self.local_end.record.encap.kind == TunnelKind::Gre {
-            self.ask_routed_neighbours();
+            self.send_probes_through_routed_tunnel();
             return false;
         }
-        self.ask_by_arp() == Some(true)
+        self.probe_tunnel_neighbours_by_arp() == Some(true)
     }
 
-    fn ask_routed_neighbours(&self) {
+    fn send_probes_through_routed_tunnel(&self) {
         let record = &self.local_end.record;
         let far_addresses = self.remote_end.iter().flat_map(|end| &end.record.addresses);
         let subnets = record.addresses.iter().chain(&record.routes);
         let targets = far_addresses
             .map(IpNetwork::ip)
-            .chain(subnets.flat_map(list_first_hosts))
+            .chain(subnets.flat_map(first_two_host_ips_of_subnet))
             .filter(|ip| record.addresses.iter().all(|address| address.ip() != *ip));
         thread::scope(|scope| {
             for ip in targets.take(MAX_ROUTED_TARGETS) {
@@ -47,7 +47,7 @@ impl TunnelProber<'_> {
         });
     }
 
-    fn ask_by_arp(&self) -> Option<bool> {
+    fn probe_tunnel_neighbours_by_arp(&self) -> Option<bool> {
         let netlink = &mut NetlinkSocket::open().ok()?;
         let host_link = match self.port {
             Some((bridge, _)) => bridge.link.clone(),
@@ -60,14 +60,14 @@ impl TunnelProber<'_> {
                 targets.insert((None, ip));
             }
         }
-        for record in self.list_local_attachments() {
+        for record in self.list_attachments_on_tunnel_bridge() {
             for address in record.static_and_leased_addresses() {
                 targets.remove(&(record.access_vlan(), address.ip()));
             }
         }
 
         let outlet_for = |vlan| match self.port {
-            Some((bridge, port)) => bridge.probe_egress(port, vlan),
+            Some((bridge, port)) => bridge.choose_link_and_tag_for_probe(port, vlan),
             None => ProbeEgress { link: &host_link, tag: None, protocol: host_link.vlan_protocol },
         };
         let targets = [(None, self.remote)].into_iter().chain(targets);
@@ -75,7 +75,7 @@ impl TunnelProber<'_> {
         probe_for_arp_reply(&Vec::from_iter(probes.take(MAX_ARP_TARGETS)), None, self.interrupt)
     }
 
-    fn list_local_attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
+    fn list_attachments_on_tunnel_bridge(&self) -> impl Iterator<Item = &AttachmentRecord> {
         let tunnel = &self.local_end.record;
         let attachments = self.topology.attachments.iter();
         attachments.filter(|record| {
@@ -89,8 +89,10 @@ impl TunnelProber<'_> {
             self.local_end.carries_vlan(record.access_vlan().unwrap_or(VlanId::DEFAULT).get())
         };
         let mut neighbours = BTreeSet::new();
-        for record in
-            self.list_local_attachments().filter(uses_tunnel).take(MAX_SEARCHED_CONTAINERS)
+        for record in self
+            .list_attachments_on_tunnel_bridge()
+            .filter(uses_tunnel)
+            .take(MAX_SEARCHED_CONTAINERS)
         {
             let subnets = record.static_and_leased_addresses();
             let cached = self.read_neighbour_table(record).into_iter().flatten();
@@ -112,7 +114,7 @@ impl TunnelProber<'_> {
 }
 
 /// Lists a subnet's first two addresses for hosts, which routers and the ends of a tunnel usually have.
-fn list_first_hosts(subnet: &IpNetwork) -> impl Iterator<Item = IpAddr> {
+fn first_two_host_ips_of_subnet(subnet: &IpNetwork) -> impl Iterator<Item = IpAddr> {
     let has_network_address = subnet.iter().nth(2).is_some();
     subnet.iter().skip(usize::from(has_network_address)).take(2)
 }

@@ -11,7 +11,7 @@ use super::compare::{TunnelFault, mtu_change_hint};
 use super::remote_host::{self, RemoteEvidence, RemoteHostPresence, RemoteVerdict, TunnelTraffic};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_base::command;
-use netpipe_host::loop_detection::{LiveBridge, LiveBridgePort};
+use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_spec::{OvsdbRemote, TunnelEncapParams, TunnelKind, VlanId};
 use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
 use netpipe_sys::segment_probe::{ProbeEgress, probe_for_arp_reply};
@@ -47,7 +47,7 @@ pub struct TunnelProber<'a> {
     /// The record of the tunnel's other end, if the store has one.
     pub remote_end: Option<&'a TunnelEnd>,
     /// The tunnel's bridge and its port there, through which ARP probes are sent.
-    pub port: Option<(&'a LiveBridge, &'a LiveBridgePort)>,
+    pub port: Option<(&'a BridgeForwardingSnapshot, &'a BridgePortForwardingSnapshot)>,
     /// Probers with the same start share one search of the namespaces.
     pub started_at: Instant,
     pub ovsdb: Option<&'a OvsdbRemote>,
@@ -133,8 +133,10 @@ impl TunnelProber<'_> {
         };
         // Chooses the link and tag with which to probe a VLAN. The default VLAN is passed as
         // `None`.
-        let egress_for =
-            |id| bridge.probe_egress(port, VlanId::new(id).filter(|_| id != DEFAULT_VLAN));
+        let egress_for = |id| {
+            bridge
+                .choose_link_and_tag_for_probe(port, VlanId::new(id).filter(|_| id != DEFAULT_VLAN))
+        };
 
         let mut probes: Vec<(ProbeEgress<'_>, _)> = Vec::new();
         for (vlan, ip) in self.remote_container_addresses() {
@@ -179,37 +181,38 @@ impl TunnelProber<'_> {
         if let Some(icmp_error) = self.probe_for_icmp_error(arp_outcome) {
             return Some(self.explain_icmp_error(&icmp_error));
         }
-        let fault = if arp_outcome == ArpOutcome::Unanswered && self.is_silence_meaningful() {
-            // Stopped containers explain the silence only of a host that is there.
-            let absence = self
-                .remote_host_probe_address()
-                .is_none()
-                .then(|| self.find_absent_remote(arp_outcome));
-            absence
-                .flatten()
-                .filter(|fault| !fault.is_risk)
-                .unwrap_or_else(|| self.explain_silence())
-        } else {
-            let fault = self.find_absent_remote(arp_outcome)?;
-            // With a host's name, the warning could become a problem.
-            if fault.is_risk {
-                return Some(fault);
-            }
-            fault
-        };
+        let fault =
+            if arp_outcome == ArpOutcome::Unanswered && self.does_unanswered_arp_indicate_fault() {
+                // Stopped containers explain the silence only of a host that is there.
+                let absence = self
+                    .remote_host_probe_address()
+                    .is_none()
+                    .then(|| self.probe_for_dead_remote_host(arp_outcome));
+                absence
+                    .flatten()
+                    .filter(|fault| !fault.is_risk)
+                    .unwrap_or_else(|| self.explain_silence())
+            } else {
+                let fault = self.probe_for_dead_remote_host(arp_outcome)?;
+                // With a host's name, the warning could become a problem.
+                if fault.is_risk {
+                    return Some(fault);
+                }
+                fault
+            };
         // Neither an ARP reply nor an ICMP error has come back, so name the remote host as silent.
         let lost_host = self.remote_end.map(|end| end.record.host.clone());
         Some(TunnelFault { lost_host, ..fault })
     }
 
     /// Detects a remote that gives no sign of life at all.
-    fn find_absent_remote(&self, arp_outcome: ArpOutcome) -> Option<TunnelFault> {
+    fn probe_for_dead_remote_host(&self, arp_outcome: ArpOutcome) -> Option<TunnelFault> {
         let record = &self.local_end.record;
         let received_before = remote_host::count_received_packets(self.link_name());
         let presence = remote_host::probe_remote_host(record, self.remote, self.interrupt);
         let was_asked_inside =
             arp_outcome == ArpOutcome::Unanswered && self.remote_host_probe_address().is_some();
-        let verdict = remote_host::judge_remote(RemoteEvidence {
+        let verdict = remote_host::classify_remote_host_liveness(RemoteEvidence {
             presence,
             traffic: match presence {
                 RemoteHostPresence::Silent => self.detect_traffic(received_before),
@@ -236,7 +239,10 @@ impl TunnelProber<'_> {
              with another --remote and --exact; if it is gone: {removal}",
             describe_outer_protocol(&record.encap)
         );
-        Some(TunnelFault::new(detail, hint).warning_only_if(verdict == RemoteVerdict::Doubtful))
+        Some(
+            TunnelFault::new(detail, hint)
+                .with_warning_only_flag(verdict == RemoteVerdict::Doubtful),
+        )
     }
 
     pub(super) fn link_name(&self) -> &str {
@@ -259,7 +265,7 @@ impl TunnelProber<'_> {
         let has_received = || remote_host::count_received_packets(name) > received_before;
         if !(has_received()
             || remote_host::has_recent_frames(name)
-            || self.ask_neighbours()
+            || self.probe_neighbours_through_tunnel()
             || has_received())
         {
             return TunnelTraffic::None;
@@ -268,24 +274,27 @@ impl TunnelProber<'_> {
         let record = &self.local_end.record;
         // The probes of Open vSwitch leave by all ports.
         if record.ovs && self.port.is_some_and(|(bridge, _)| bridge.uplinks().count() > 1) {
-            let attribute = |db| remote_host::attribute_ovs_traffic(db, name, self.interrupt);
+            let attribute =
+                |db| remote_host::classify_ovs_tunnel_traffic_origin(db, name, self.interrupt);
             self.ovsdb.and_then(attribute).unwrap_or(TunnelTraffic::Unattributed)
-        } else if !record.peers.is_empty() && !record.is_mesh() {
-            self.ask_and_attribute_vxlan_traffic()
+        } else if !record.peers.is_empty() && !record.has_bridge_port_per_remote_host() {
+            self.probe_whether_vxlan_traffic_is_remotes()
         } else {
             TunnelTraffic::FromRemote
         }
     }
 
     /// That only other peers are learned counts against the remote only once it has been asked, and has had time
-    /// to answer: `ask_neighbours` returns at the first reply, whoever sends it.
-    fn ask_and_attribute_vxlan_traffic(&self) -> TunnelTraffic {
-        let attribute = || remote_host::attribute_vxlan_traffic(self.link_name(), self.remote);
-        let timer = self.interrupt.retry_timer(LATE_ANSWER_TIMEOUT, LATE_ANSWER_INTERVAL);
+    /// to answer: `probe_neighbours_through_tunnel` returns at the first reply, whoever sends it.
+    fn probe_whether_vxlan_traffic_is_remotes(&self) -> TunnelTraffic {
+        let attribute =
+            || remote_host::classify_vxlan_traffic_origin(self.link_name(), self.remote);
+        let timer =
+            self.interrupt.new_interruptible_retry_timer(LATE_ANSWER_TIMEOUT, LATE_ANSWER_INTERVAL);
         let mut traffic = attribute();
         let mut has_time = true;
         while traffic == TunnelTraffic::None && has_time {
-            self.ask_neighbours();
+            self.probe_neighbours_through_tunnel();
             has_time = timer.sleep_before_retry().unwrap_or(false);
             traffic = attribute();
         }
@@ -329,7 +338,7 @@ impl TunnelProber<'_> {
     /// Returns whether unanswered ARP probes indicate a fault. That needs containers behind the
     /// tunnel. If the remote host itself cannot be probed, the bridge must also not run STP, which
     /// may block a port on the way.
-    fn is_silence_meaningful(&self) -> bool {
+    fn does_unanswered_arp_indicate_fault(&self) -> bool {
         if self.remote_container_addresses().is_empty() {
             return false;
         }
@@ -351,7 +360,8 @@ impl TunnelProber<'_> {
                 command!("ping", remote)
             );
             let only_containers_were_probed = self.remote_host_probe_address().is_none();
-            return TunnelFault::new(detail, hint).warning_only_if(only_containers_were_probed);
+            return TunnelFault::new(detail, hint)
+                .with_warning_only_flag(only_containers_were_probed);
         }
 
         // The remote host is alive. Stopped containers would explain the silence too, so the fault
@@ -418,7 +428,7 @@ impl TunnelProber<'_> {
         // Linux lets routers fragment the packets of its UDP tunnels. Fragmenting is slow but
         // works, so the fault is only a warning for those tunnels.
         let is_udp = record.encap.port.is_some();
-        Some(TunnelFault::new(detail, hint).warning_only_if(can_fragment && is_udp))
+        Some(TunnelFault::new(detail, hint).with_warning_only_flag(can_fragment && is_udp))
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) enum RemoteVerdict {
     Dead,
 }
 
-pub(super) fn judge_remote(evidence: RemoteEvidence) -> RemoteVerdict {
+pub(super) fn classify_remote_host_liveness(evidence: RemoteEvidence) -> RemoteVerdict {
     match (evidence.presence, evidence.traffic) {
         (RemoteHostPresence::Absent, _) => RemoteVerdict::Dead,
         (RemoteHostPresence::Answers, _) | (_, TunnelTraffic::FromRemote) => RemoteVerdict::Alive,
@@ -74,7 +74,7 @@ pub(super) fn probe_remote_host(
     remote: IpAddr,
     interrupt: &Interrupt,
 ) -> RemoteHostPresence {
-    if let Some(presence) = probe_as_neighbour(record, remote, interrupt) {
+    if let Some(presence) = probe_remote_host_by_arp_or_ndp(record, remote, interrupt) {
         return presence;
     }
 
@@ -96,7 +96,7 @@ pub(super) fn answers_ping_or_tcp(ip: IpAddr, port: u16) -> bool {
 
 /// Asks by ARP or NDP, which every reachable host answers. Returns `None` unless `remote` is in an Ethernet LAN of
 /// this host.
-fn probe_as_neighbour(
+fn probe_remote_host_by_arp_or_ndp(
     record: &TunnelRecord,
     remote: IpAddr,
     interrupt: &Interrupt,
@@ -135,7 +135,7 @@ fn probe_as_neighbour(
 
 /// Returns how many packets a tunnel's link has received. A tunnel of Open vSwitch has no link.
 pub(super) fn count_received_packets(name: &str) -> Option<u64> {
-    counters::read_received_packets(&mut NetlinkSocket::open().ok()?, name).ok()?
+    counters::read_received_packet_count(&mut NetlinkSocket::open().ok()?, name).ok()?
 }
 
 /// Returns whether a tunnel's bridge has just got a frame from it.
@@ -154,11 +154,11 @@ pub(super) fn has_recent_frames(name: &str) -> bool {
 }
 
 /// Tells the peers of one VXLAN link apart by the MACs that it has learned from each.
-pub(super) fn attribute_vxlan_traffic(name: &str, remote: IpAddr) -> TunnelTraffic {
+pub(super) fn classify_vxlan_traffic_origin(name: &str, remote: IpAddr) -> TunnelTraffic {
     let list_learned = || {
         let netlink = &mut NetlinkSocket::open().ok()?;
         let link = link::find(netlink, name).ok()??;
-        fdb::list_remotes_of_macs(netlink, link.index).ok()
+        fdb::list_vxlan_mac_to_remote_ip_entries(netlink, link.index).ok()
     };
     let learned = list_learned().unwrap_or_default();
     if learned.is_empty() {
@@ -171,7 +171,7 @@ pub(super) fn attribute_vxlan_traffic(name: &str, remote: IpAddr) -> TunnelTraff
 }
 
 /// Tells a tunnel of Open vSwitch from its bridge's other uplinks by the MACs that were learned on its port.
-pub(super) fn attribute_ovs_traffic(
+pub(super) fn classify_ovs_tunnel_traffic_origin(
     db: &OvsdbRemote,
     port: &str,
     interrupt: &Interrupt,
@@ -196,7 +196,7 @@ pub(super) fn has_address(link: &Link) -> bool {
 mod tests {
     use super::RemoteHostPresence::{Absent, Answers, Silent};
     use super::RemoteVerdict::{Alive, Dead, Doubtful};
-    use super::{RemoteEvidence, TunnelTraffic, judge_remote};
+    use super::{RemoteEvidence, TunnelTraffic, classify_remote_host_liveness};
 
     #[test]
     fn a_remote_is_dead_if_nothing_answers_and_somebody_needs_it() {
@@ -208,7 +208,7 @@ mod tests {
             (Silent, TunnelTraffic::None, Dead, Doubtful),
         ] {
             let judge = |is_in_use| {
-                judge_remote(RemoteEvidence {
+                classify_remote_host_liveness(RemoteEvidence {
                     presence,
                     traffic,
                     is_in_use,

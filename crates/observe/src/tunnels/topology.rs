@@ -74,7 +74,7 @@ impl TunnelTopology {
     /// host pairs with it.
     pub fn find_remote_end(&self, local_end: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
         self.ends_at_address(remote)
-            .filter(|end| self.may_be_counterpart(local_end, end, remote))
+            .filter(|end| self.may_be_other_tunnel_end(local_end, end, remote))
             .max_by_key(|end| MatchQuality {
                 is_paired: local_end.pairs_with(end),
                 sends_to_local_end: end.has_as_remote(local_end),
@@ -84,7 +84,12 @@ impl TunnelTopology {
     }
 
     /// Returns whether `end`, which receives at `remote`, may be meant as the other end of `local_end`.
-    fn may_be_counterpart(&self, local_end: &TunnelEnd, end: &TunnelEnd, remote: IpAddr) -> bool {
+    fn may_be_other_tunnel_end(
+        &self,
+        local_end: &TunnelEnd,
+        end: &TunnelEnd,
+        remote: IpAddr,
+    ) -> bool {
         let local_host = &local_end.record.host;
         if end.record.host == *local_host {
             return false;
@@ -124,7 +129,8 @@ impl TunnelTopology {
                 let Some(ingress) = ingress else {
                     return false;
                 };
-                let are_both_isolated = ingress.is_mesh() && record.is_mesh();
+                let are_both_isolated = ingress.has_bridge_port_per_remote_host()
+                    && record.has_bridge_port_per_remote_host();
                 ingress.name == record.name || are_both_isolated
             };
             let egress_ends = self

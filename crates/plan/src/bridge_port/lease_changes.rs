@@ -1,7 +1,7 @@
 //! Works out what DHCP has changed since a port's record was written: which addresses and routes
 //! are new, renewed, expired or replaced.
 
-use super::{NicPortSnapshot, is_repair, nic_routes_to_move, reaches_gateway};
+use super::{NicPortSnapshot, is_repair, nic_routes_to_move, subnet_contains_route_gateway};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
@@ -108,18 +108,19 @@ fn has_route_expired_with_lease(
         .addresses
         .iter()
         .partition(|address| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
-    if expired.iter().any(|address| came_with_lease(route, address)) {
+    if expired.iter().any(|address| route_came_with_leased_address(route, address)) {
         return true;
     }
 
     // A route that did not come with the lease expires too, if only expired addresses have its
     // gateway in their subnet.
-    let any_reaches_gateway =
-        |addresses: &[&RawAddress]| addresses.iter().any(|address| reaches_gateway(address, route));
+    let any_reaches_gateway = |addresses: &[&RawAddress]| {
+        addresses.iter().any(|address| subnet_contains_route_gateway(address, route))
+    };
     any_reaches_gateway(&expired) && !any_reaches_gateway(&valid)
 }
 
-fn came_with_lease(route: &RawRoute, address: &RawAddress) -> bool {
+fn route_came_with_leased_address(route: &RawRoute, address: &RawAddress) -> bool {
     let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
     route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)
 }

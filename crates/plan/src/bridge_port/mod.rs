@@ -22,7 +22,7 @@ use lease_changes::{
     find_address_renewed_on_nic, is_lease_gone_from_nic_and_bridge, is_route_expired_or_replaced,
     was_readded_to_nic_by_dhcp,
 };
-use neighbours::{copy_neighbour_steps, delete_neighbour_steps};
+use neighbours::{plan_copying_static_neighbours, plan_deleting_static_neighbours};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::arp_probe::NeighbourQuery;
@@ -78,15 +78,16 @@ impl NicPortSnapshot {
         routes.iter().any(|route| route.is_same(needle))
     }
 
-    pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
+    pub fn is_recorded_direct_route(&self, route: &RawRoute) -> bool {
         self.separately_recorded.iter().any(|recorded| recorded.is_same(route))
     }
 
     /// Returns a link's routes from `netpipe direct-route add`, which move with the addresses.
-    fn separately_recorded_routes(&self, link: Option<&Link>) -> impl Iterator<Item = &RawRoute> {
-        self.routes_on_link(link)
-            .into_iter()
-            .filter(|route| self.is_separately_recorded_route(route))
+    fn recorded_direct_routes_on_link(
+        &self,
+        link: Option<&Link>,
+    ) -> impl Iterator<Item = &RawRoute> {
+        self.routes_on_link(link).into_iter().filter(|route| self.is_recorded_direct_route(route))
     }
 
     pub fn is_nic_in_bridge(&self) -> bool {
@@ -118,7 +119,7 @@ fn is_repair(record: &NicPortRecord) -> bool {
     record.lifecycle.is_active()
 }
 
-fn reaches_gateway(address: &RawAddress, route: &RawRoute) -> bool {
+fn subnet_contains_route_gateway(address: &RawAddress, route: &RawRoute) -> bool {
     route.gateway.is_some_and(|gateway| address.ip.contains(gateway))
 }
 
@@ -132,7 +133,7 @@ fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a 
 
 /// Plans making the NIC a port of the bridge as recorded. `confirm` has the gateways to probe after
 /// the routes have moved, and the timeout in seconds.
-pub fn add_nic_to_bridge_steps(
+pub fn plan_adding_nic_to_bridge(
     record: &NicPortRecord,
     snapshot: &NicPortSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
@@ -150,23 +151,23 @@ pub fn add_nic_to_bridge_steps(
     };
     let moved = remaining_on_nic.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
-        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(record, moved, snapshot));
+        steps.extend(plan_copying_mac_ips_sysctls_to_bridge(record, moved, snapshot));
     }
 
-    steps.extend(bring_port_up_step(&record.nic, snapshot.nic.as_ref()));
+    steps.extend(plan_bringing_nic_up(&record.nic, snapshot.nic.as_ref()));
     if !snapshot.is_nic_in_bridge() {
         let old_master = None;
-        steps.push(Step::new_set_master(&record.nic, Some(&record.bridge), old_master));
+        steps.push(Step::build_master_change_step(&record.nic, Some(&record.bridge), old_master));
     }
 
     if let Some(moved) = moved {
-        steps.extend(move_config_to_bridge_steps(record, moved, snapshot, confirm));
+        steps.extend(plan_moving_ip_config_to_bridge(record, moved, snapshot, confirm));
     }
     steps
 }
 
 /// Plans bringing a NIC up for its bridge. A NIC that no network manager configures is down after each boot.
-pub fn bring_port_up_step(nic: &IfName, link: Option<&Link>) -> Option<Step> {
+pub fn plan_bringing_nic_up(nic: &IfName, link: Option<&Link>) -> Option<Step> {
     let name = nic.clone();
     let is_up = link.is_some_and(|link| link.up);
     (!is_up).then_some(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }))
@@ -191,12 +192,12 @@ fn addresses_and_routes_still_on_nic(
 
 /// Plans preparing the bridge before it takes over from the NIC: copies the sysctls, MAC and
 /// addresses, and sets the bridge up.
-fn copy_mac_ips_sysctls_to_bridge_steps(
+fn plan_copying_mac_ips_sysctls_to_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
-    let mut steps = sysctls::copy_autoconf_sysctl_steps(moved, snapshot);
+    let mut steps = sysctls::plan_copying_ipv6_autoconf_sysctls(moved, snapshot);
     let bridge_name = &record.bridge;
     let bridge_link = snapshot.bridge.as_ref();
 
@@ -218,15 +219,15 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
     }
 
     for address in moved.addresses.iter().chain(&moved.copied) {
-        steps.extend(add_or_renew_address_step(record, moved, snapshot, address));
+        steps.extend(plan_adding_or_renewing_bridge_ip(record, moved, snapshot, address));
     }
-    steps.extend(sysctls::copy_tuning_sysctl_steps(record, moved, snapshot));
+    steps.extend(sysctls::plan_copying_non_autoconf_sysctls(record, moved, snapshot));
     steps
 }
 
 /// Plans adding a recorded address that the bridge lacks, or extending its lifetime if the NIC's copy
 /// has been renewed.
-fn add_or_renew_address_step(
+fn plan_adding_or_renewing_bridge_ip(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
@@ -236,7 +237,7 @@ fn add_or_renew_address_step(
     // An IPv4 address can have a label that starts with its link's name, which must now be the
     // bridge's.
     let relabel = |address: &RawAddress| {
-        address.with_label_for_link(record.nic.as_str(), record.bridge.as_str())
+        address.with_label_renamed_for_new_link(record.nic.as_str(), record.bridge.as_str())
     };
 
     // The bridge has the address already, so at most its lifetime needs extending.
@@ -258,7 +259,7 @@ fn add_or_renew_address_step(
 }
 
 /// Plans moving the NIC's addresses and routes to the bridge, once the NIC is a port.
-fn move_config_to_bridge_steps(
+fn plan_moving_ip_config_to_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
@@ -267,11 +268,16 @@ fn move_config_to_bridge_steps(
     let bridge = &record.bridge;
     let nic = &record.nic;
     let nic_link = snapshot.nic.as_ref();
-    let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, snapshot).into_iter().collect();
+    let mut steps: Vec<_> = plan_lowering_bridge_mtu_to_nic(bridge, snapshot).into_iter().collect();
 
     let source_link = NamedLink::nic(record, snapshot);
     let destination_link = NamedLink::bridge(record, snapshot);
-    steps.extend(copy_neighbour_steps(&moved.neighbours, snapshot, source_link, destination_link));
+    steps.extend(plan_copying_static_neighbours(
+        &moved.neighbours,
+        snapshot,
+        source_link,
+        destination_link,
+    ));
     // A route that is still on the NIC moves in any case. One that has vanished from it is put on
     // the bridge only if it has neither expired nor been replaced.
     let should_move = |route: &&RawRoute| {
@@ -279,7 +285,7 @@ fn move_config_to_bridge_steps(
             || !is_route_expired_or_replaced(record, moved, snapshot, route)
     };
     let routes = moved.routes.iter().filter(should_move);
-    for route in routes.chain(snapshot.separately_recorded_routes(nic_link)) {
+    for route in routes.chain(snapshot.recorded_direct_routes_on_link(nic_link)) {
         push_move_route_steps(&mut steps, snapshot, route, source_link, destination_link);
     }
     for route in &moved.connected {
@@ -301,7 +307,7 @@ fn move_config_to_bridge_steps(
         }));
     }
 
-    steps.extend(delete_neighbour_steps(&moved.neighbours, snapshot, source_link));
+    steps.extend(plan_deleting_static_neighbours(&moved.neighbours, snapshot, source_link));
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
         let nic_address = snapshot.find_address(nic_link, address);
@@ -317,7 +323,7 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &NicPortSnapshot) -> Option<Step> {
+fn plan_lowering_bridge_mtu_to_nic(bridge: &IfName, snapshot: &NicPortSnapshot) -> Option<Step> {
     let bridge_link = snapshot.bridge.as_ref()?;
     let port = snapshot.nic.as_ref()?;
     (bridge_link.mtu > port.mtu).then(|| {
@@ -356,7 +362,7 @@ fn push_move_route_steps(
 
 /// Plans moving the addresses and routes back to the NIC. With `leave_bridge`, the NIC also leaves
 /// the bridge.
-pub fn move_ip_config_back_to_nic_steps(
+pub fn plan_returning_bridge_ip_config_to_nic(
     record: &NicPortRecord,
     snapshot: &NicPortSnapshot,
     leave_bridge: bool,
@@ -377,10 +383,10 @@ pub fn move_ip_config_back_to_nic_steps(
 
     if leave_bridge && snapshot.is_nic_in_bridge() {
         let new_master = None;
-        steps.push(Step::new_set_master(nic, new_master, Some(bridge)));
+        steps.push(Step::build_master_change_step(nic, new_master, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
-        steps.extend(return_routes_and_reset_bridge_steps(record, moved, snapshot));
+        steps.extend(plan_route_return_and_bridge_reset(record, moved, snapshot));
     }
 
     if leave_bridge && !record.nic_up && nic_link.is_some_and(|nic| nic.up) {
@@ -412,7 +418,7 @@ fn nic_addresses_to_restore(moved: &MovedNicConfig, snapshot: &NicPortSnapshot) 
 }
 
 /// Plans restoring the NIC's routes, and moving back those from `netpipe direct-route add`.
-fn restore_nic_route_steps(
+fn plan_restoring_nic_routes(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
@@ -482,10 +488,11 @@ fn direct_routes_to_move_back<'a>(
     staying_addresses.retain(|address| !is_from_nic(address));
 
     let mut routes = Vec::new();
-    for route in snapshot.separately_recorded_routes(bridge_link) {
+    for route in snapshot.recorded_direct_routes_on_link(bridge_link) {
         let works_on_bridge =
-            staying_addresses.iter().any(|address| reaches_gateway(address, route));
-        let works_on_nic = moved.addresses.iter().any(|address| reaches_gateway(address, route));
+            staying_addresses.iter().any(|address| subnet_contains_route_gateway(address, route));
+        let works_on_nic =
+            moved.addresses.iter().any(|address| subnet_contains_route_gateway(address, route));
         if works_on_nic && !works_on_bridge {
             routes.push(route);
         }
@@ -493,16 +500,20 @@ fn direct_routes_to_move_back<'a>(
     routes
 }
 
-fn return_routes_and_reset_bridge_steps(
+fn plan_route_return_and_bridge_reset(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let from = NamedLink::bridge(record, snapshot);
-    let mut steps =
-        copy_neighbour_steps(&moved.neighbours, snapshot, from, NamedLink::nic(record, snapshot));
-    steps.extend(restore_nic_route_steps(record, moved, snapshot));
-    steps.extend(delete_neighbour_steps(&moved.neighbours, snapshot, from));
+    let mut steps = plan_copying_static_neighbours(
+        &moved.neighbours,
+        snapshot,
+        from,
+        NamedLink::nic(record, snapshot),
+    );
+    steps.extend(plan_restoring_nic_routes(record, moved, snapshot));
+    steps.extend(plan_deleting_static_neighbours(&moved.neighbours, snapshot, from));
     let bridge = &record.bridge;
     let Some(bridge_link) = &snapshot.bridge else {
         return steps;
@@ -534,7 +545,7 @@ fn return_routes_and_reset_bridge_steps(
         }));
     }
 
-    steps.extend(sysctls::restore_sysctl_steps(moved, snapshot));
+    steps.extend(sysctls::plan_restoring_bridge_sysctls(moved, snapshot));
     if !moved.bridge_up && bridge_link.up {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
@@ -552,7 +563,7 @@ pub fn nic_routes_to_move(snapshot: &NicPortSnapshot) -> (Vec<RawRoute>, Vec<Raw
     let nic_routes = snapshot.routes_on_link(snapshot.nic.as_ref()).into_iter().cloned();
     let (connected, mut routes): (Vec<_>, Vec<_>) =
         nic_routes.partition(|route| route.is_proto_kernel() && has_address_in(route.destination));
-    routes.retain(|route| !snapshot.is_separately_recorded_route(route));
+    routes.retain(|route| !snapshot.is_recorded_direct_route(route));
 
     // Drop the next-hop object's ID: the record does not store it, and the copy on the bridge has
     // none.

@@ -21,7 +21,7 @@ impl NicPortSnapshot {
 }
 
 /// Plans giving `to` the recorded entries that it lacks, each with the MAC that it has on `from` by now.
-pub(super) fn copy_neighbour_steps(
+pub(super) fn plan_copying_static_neighbours(
     recorded: &[StaticNeighbour],
     snapshot: &NicPortSnapshot,
     from: NamedLink<'_>,
@@ -39,7 +39,7 @@ pub(super) fn copy_neighbour_steps(
 }
 
 /// The kernel would drop the entries with the link's last address, but then a rollback would not restore them.
-pub(super) fn delete_neighbour_steps(
+pub(super) fn plan_deleting_static_neighbours(
     recorded: &[StaticNeighbour],
     snapshot: &NicPortSnapshot,
     from: NamedLink<'_>,

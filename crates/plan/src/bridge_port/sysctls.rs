@@ -98,38 +98,45 @@ fn is_autoconf_key(key: &str) -> bool {
     key.rsplit('/').next().is_some_and(|name| AUTOCONF_SYSCTLS.contains(&name))
 }
 
-pub(super) fn copy_autoconf_sysctl_steps(
+pub(super) fn plan_copying_ipv6_autoconf_sysctls(
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let settings = moved.settings.iter().filter(|setting| is_autoconf_key(&setting.key));
-    settings.filter_map(|setting| set_sysctl_step(snapshot, setting)).collect()
+    settings.filter_map(|setting| plan_setting_bridge_sysctl(snapshot, setting)).collect()
 }
 
 /// These steps follow the bridge's first address, which resets its `rp_filter`. So a value is set even if it is right now.
-pub(super) fn copy_tuning_sysctl_steps(
+pub(super) fn plan_copying_non_autoconf_sysctls(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     for setting in moved.settings.iter().filter(|setting| !is_autoconf_key(&setting.key)) {
-        let Some(current) = find_current(snapshot, setting) else {
+        let Some(current) = find_current_bridge_sysctl(snapshot, setting) else {
             continue;
         };
         // Once the port is in place, the administrator may tune the bridge.
         if !snapshot.is_nic_in_bridge() || (!is_repair(record) && current != setting) {
-            steps.push(Step::new_set_sysctl(NetnsSide::Host, setting.clone(), &current.value));
+            steps.push(Step::build_set_sysctl_step(
+                NetnsSide::Host,
+                setting.clone(),
+                &current.value,
+            ));
         }
     }
     steps
 }
 
-fn find_current<'a>(snapshot: &'a NicPortSnapshot, sysctl: &Sysctl) -> Option<&'a Sysctl> {
+fn find_current_bridge_sysctl<'a>(
+    snapshot: &'a NicPortSnapshot,
+    sysctl: &Sysctl,
+) -> Option<&'a Sysctl> {
     snapshot.bridge_sysctls.iter().find(|current| current.key == sysctl.key)
 }
 
-pub(super) fn restore_sysctl_steps(
+pub(super) fn plan_restoring_bridge_sysctls(
     moved: &MovedNicConfig,
     snapshot: &NicPortSnapshot,
 ) -> Vec<Step> {
@@ -141,15 +148,15 @@ pub(super) fn restore_sysctl_steps(
         let stops_router =
             snapshot.has_ip_forward && saved.key.ends_with("/forwarding") && saved.value == "0";
         if is_autoconf_key(&saved.key) || (is_untouched && !stops_router) {
-            steps.extend(set_sysctl_step(snapshot, saved));
+            steps.extend(plan_setting_bridge_sysctl(snapshot, saved));
         }
     }
     steps
 }
 
 /// Plans setting a sysctl. Returns `None` if it already has that value or does not exist.
-fn set_sysctl_step(snapshot: &NicPortSnapshot, desired: &Sysctl) -> Option<Step> {
-    let current = find_current(snapshot, desired)?;
+fn plan_setting_bridge_sysctl(snapshot: &NicPortSnapshot, desired: &Sysctl) -> Option<Step> {
+    let current = find_current_bridge_sysctl(snapshot, desired)?;
     (current != desired)
-        .then(|| Step::new_set_sysctl(NetnsSide::Host, desired.clone(), &current.value))
+        .then(|| Step::build_set_sysctl_step(NetnsSide::Host, desired.clone(), &current.value))
 }

@@ -4,18 +4,18 @@
 //! step, before which the command may be killed. So the bridge is created in a special link group,
 //! by which the next command recognises it as half created and finishes the job.
 
-use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
+use super::{DEFAULT_MTU, LinkPlanInput, plan_host_to_target_veth_pair};
 use crate::step::vlan_step::VlanStep;
 use crate::{NetnsSide, Step, port_security};
 use netpipe_base::Result;
-use netpipe_lookup::attach_point::{RequestedBridge, is_bridge_owner_mark};
+use netpipe_lookup::attach_point::{RequestedBridge, is_mark_of_netpipe_created_bridge};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, PortVlans, StoreId, Sysctl, VlanId};
 use netpipe_sys::link::{Link, MulticastSnooping};
 
 /// Returns whether netpipe created a bridge, and so may change its settings.
 pub fn is_created_by_netpipe(bridge: &Link) -> bool {
-    bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
+    bridge.alias.as_deref().is_some_and(is_mark_of_netpipe_created_bridge)
 }
 
 /// Returns whether multicast snooping on the bridge can cut ports off. Once a querier exists, the
@@ -29,7 +29,7 @@ pub fn has_risky_mcast_snooping(bridge: &Link) -> bool {
     }
 }
 
-pub fn disable_mcast_snooping_step(bridge: &Link) -> Option<Step> {
+pub fn plan_disabling_risky_mcast_snooping(bridge: &Link) -> Option<Step> {
     let name = bridge.name.parse().ok()?;
     (is_created_by_netpipe(bridge) && has_risky_mcast_snooping(bridge))
         .then_some(Step::SetSnooping { name, on: false })
@@ -69,8 +69,8 @@ pub fn create_bridge_steps(
         steps.extend(disable_accept_ra_step(name, accept_ra));
     }
     steps.extend([
-        Step::new_mark_created_link(NetnsSide::Host, name, mark),
-        Step::new_link_up(NetnsSide::Host, name),
+        Step::build_set_alias_and_clear_group_step(NetnsSide::Host, name, mark),
+        Step::build_link_up_step(NetnsSide::Host, name),
     ]);
     steps
 }
@@ -78,12 +78,12 @@ pub fn create_bridge_steps(
 /// Returns whether a command created this bridge, but was killed before it set the alias that
 /// identifies the bridge as netpipe's.
 pub fn is_half_created(bridge: &Link, store: Option<StoreId>) -> bool {
-    bridge.is_unmarked_in_creation_group(Some(&auto_bridge_owner_mark(store)))
+    bridge.is_own_link_still_lacking_alias(Some(&auto_bridge_owner_mark(store)))
 }
 
 /// Plans finishing a bridge that a killed command left half created. Returns no steps for any other
 /// bridge.
-pub fn finish_creation_steps(
+pub fn plan_finishing_half_created_bridge(
     bridge: &Link,
     store: Option<StoreId>,
     accept_ra: Option<&str>,
@@ -94,9 +94,13 @@ pub fn finish_creation_steps(
 
     let name: IfName = bridge.name.parse()?;
     let mut steps: Vec<_> = disable_accept_ra_step(&name, accept_ra).into_iter().collect();
-    steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, auto_bridge_owner_mark(store)));
+    steps.push(Step::build_set_alias_and_clear_group_step(
+        NetnsSide::Host,
+        &name,
+        auto_bridge_owner_mark(store),
+    ));
     if !bridge.up {
-        steps.push(Step::new_link_up(NetnsSide::Host, &name));
+        steps.push(Step::build_link_up_step(NetnsSide::Host, &name));
     }
     Ok(steps)
 }
@@ -106,7 +110,7 @@ pub fn finish_creation_steps(
 pub fn disable_accept_ra_step(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
     let before = accept_ra.filter(|value| *value != "0")?;
     let setting = Sysctl::new(format!("net/ipv6/conf/{name}/accept_ra"), "0");
-    Some(Step::new_set_sysctl(NetnsSide::Host, setting, before))
+    Some(Step::build_set_sysctl_step(NetnsSide::Host, setting, before))
 }
 
 fn vlan_filtering_and_pvid(bridge: &RequestedBridge) -> (bool, Option<VlanId>) {
@@ -131,32 +135,32 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &RequestedBridge) -> Resu
             (name.clone(), None)
         }
         RequestedBridge::Existing(link) => {
-            steps.extend(finish_creation_steps(link, record.store, input.accept_ra)?);
+            steps.extend(plan_finishing_half_created_bridge(link, record.store, input.accept_ra)?);
             (link.name.parse()?, Some(link.index))
         }
     };
 
     let (has_vlan_filtering, default_pvid) = vlan_filtering_and_pvid(bridge);
     if record.vlan.is_some() && !has_vlan_filtering {
-        steps.push(Step::Vlan(VlanStep::new_enable_filtering(&name)));
+        steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(&name)));
     }
     if let RequestedBridge::Existing(link) = bridge
         && record.vlan.is_some()
     {
-        steps.extend(disable_mcast_snooping_step(link));
+        steps.extend(plan_disabling_risky_mcast_snooping(link));
     }
     if !input.rules.is_empty() {
         steps.push(Step::AddRules(input.rules.to_vec()));
     }
 
-    steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
+    steps.push(plan_host_to_target_veth_pair(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
         let bridge_has_flag =
             matches!(bridge, RequestedBridge::Existing(link) if link.flags.contains(flag));
         if flag.is_port_flag() {
-            steps.push(Step::new_enable_bridge_flag(host_ifname, *flag));
+            steps.push(Step::build_enable_bridge_flag_step(host_ifname, *flag));
         } else if !bridge_has_flag {
-            steps.push(Step::new_enable_bridge_flag(&name, *flag));
+            steps.push(Step::build_enable_bridge_flag_step(&name, *flag));
         }
     }
 
@@ -171,7 +175,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &RequestedBridge) -> Resu
         }));
     }
 
-    steps.push(Step::new_set_owner_mark(NetnsSide::Host, host_ifname, record.owner_mark()));
-    steps.extend(port_security::secure_and_bring_up_steps(record));
+    steps.push(Step::build_owner_alias_step(NetnsSide::Host, host_ifname, record.owner_mark()));
+    steps.extend(port_security::plan_port_filter_then_link_up(record));
     Ok(steps)
 }

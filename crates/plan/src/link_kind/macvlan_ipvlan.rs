@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{LinkPlanInput, set_owner_mark_step};
+use super::{LinkPlanInput, plan_setting_link_owner_alias};
 use crate::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use crate::step::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
 use crate::{NetnsSide, Step, teardown};
@@ -25,7 +25,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<St
     let mut steps = plan_link_creation(record, nic)?;
     if let Some(shim_state) = &nic.shim {
         steps.extend(plan_host_shim_link_setup(shim_state));
-        steps.extend(add_host_route_steps(record, shim_state, &record.addresses));
+        steps.extend(plan_host_routes_to_container(record, shim_state, &record.addresses));
     }
     Ok(steps)
 }
@@ -52,7 +52,7 @@ pub fn plan_link_creation(record: &AttachmentRecord, nic: &ParentNic) -> Result<
             sources: nic_record.sources.clone(),
         },
     }));
-    steps.push(set_owner_mark_step(record));
+    steps.push(plan_setting_link_owner_alias(record));
     Ok(steps)
 }
 
@@ -77,10 +77,10 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
 
         // Set netpipe's alias on a new VLAN link, and on one that a crash left without it.
         if vlan.existing_link.as_ref().is_none_or(is_half_created) {
-            steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, mark));
+            steps.push(Step::build_set_alias_and_clear_group_step(NetnsSide::Host, &name, mark));
         }
         if !vlan.existing_link.as_ref().is_some_and(|link| link.up) {
-            steps.push(Step::new_link_up(NetnsSide::Host, &name));
+            steps.push(Step::build_link_up_step(NetnsSide::Host, &name));
         }
         parent = name;
     }
@@ -95,7 +95,7 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
 /// for the host that disappears with the last container.
 pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> {
     let shim = &shim_state.shim;
-    let link_up = Step::new_link_up(NetnsSide::Host, &shim.name);
+    let link_up = Step::build_link_up_step(NetnsSide::Host, &shim.name);
     if shim_state.is_fully_configured() {
         let is_up = shim_state.existing_link.as_ref().is_some_and(|link| link.up);
         return if is_up { Vec::new() } else { vec![link_up] };
@@ -104,11 +104,11 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     // Recreate a shim that a crash left unfinished.
     let mut steps = Vec::new();
     if shim_state.existing_link.is_some() {
-        steps.push(teardown::delete_host_shim_step(shim));
+        steps.push(teardown::plan_deleting_host_shim(shim));
     }
 
     steps.push(Step::Nic(NicSubinterfaceStep::AddShim { shim: shim.clone() }));
-    steps.extend(host_shim_sysctl_steps(shim_state));
+    steps.extend(plan_host_shim_sysctls(shim_state));
     steps.push(link_up);
     // IPv6 answers only for the addresses of the receiving link, so the shim needs a proxy entry
     // for each IPv6 address of the NIC.
@@ -120,16 +120,16 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     }
 
     let mark = shim.mark.clone();
-    steps.push(Step::new_mark_created_link(NetnsSide::Host, &shim.name, mark));
+    steps.push(Step::build_set_alias_and_clear_group_step(NetnsSide::Host, &shim.name, mark));
     steps
 }
 
 /// Plans the sysctls with which the host answers on the shim for the addresses that it has on the
 /// NIC.
-fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
+fn plan_host_shim_sysctls(shim_state: &HostShimKernelState) -> Vec<Step> {
     let sysctl_step = |key: &str, value: &str, before: &str| {
         let setting = Sysctl::new(key.replace("NAME", shim_state.shim.name.as_str()), value);
-        Step::new_set_sysctl(NetnsSide::Host, setting, before)
+        Step::build_set_sysctl_step(NetnsSide::Host, setting, before)
     };
 
     let mut steps = vec![sysctl_step("net/ipv4/conf/NAME/arp_filter", "1", "0")];
@@ -151,7 +151,7 @@ fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
 }
 
 /// Plans adding the host's missing routes to these addresses of the target.
-pub fn add_host_route_steps(
+pub fn plan_host_routes_to_container(
     record: &AttachmentRecord,
     shim_state: &HostShimKernelState,
     addresses: &[IpNetwork],

@@ -33,17 +33,17 @@ pub struct LinkPlanInput<'a> {
     pub peer: Option<veth::VethPeerTarget<'a>>,
 }
 
-pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+pub fn plan_attachment_link_creation(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     use netpipe_spec::LinkKind::{Ipoib, Phys};
     match input.attach_point {
         AttachPoint::Bridge(bridge) => bridge::attach_steps(input, bridge),
         AttachPoint::Ovs(bridge) => ovs::attach_steps(input, bridge),
-        AttachPoint::Nothing => Ok(create_dummy_steps(input.record)),
+        AttachPoint::Nothing => Ok(plan_dummy_link_creation(input.record)),
         AttachPoint::OnNic(nic) => macvlan_ipvlan::attach_steps(input, nic),
-        AttachPoint::Router(router) => routed::attach_to_tenant_router_steps(input, router),
-        AttachPoint::Veth => veth::create_pair_steps(input),
-        AttachPoint::Nic(Phys, _) => physical_nic::move_into_target_steps(input),
-        AttachPoint::Nic(Ipoib, _) => Ok(create_ipoib_steps(input.record)),
+        AttachPoint::Router(router) => routed::plan_attaching_to_tenant_router(input, router),
+        AttachPoint::Veth => veth::plan_veth_pair_between_targets(input),
+        AttachPoint::Nic(Phys, _) => physical_nic::plan_moving_nic_into_target(input),
+        AttachPoint::Nic(Ipoib, _) => Ok(plan_ipoib_child_creation(input.record)),
         AttachPoint::Nic(kind, _) => {
             Err(Error::usage(format!("`{kind}` is not a kind of link on a network interface")))
         }
@@ -52,7 +52,7 @@ pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
 
 /// Plans creating a veth pair between the target and the host. If `bridge` is given, the host's end
 /// becomes a port of that Linux bridge; `master` is the bridge's index, if it already exists.
-fn add_veth_pair_step(
+fn plan_host_to_target_veth_pair(
     record: &AttachmentRecord,
     bridge: Option<IfName>,
     master: Option<u32>,
@@ -72,20 +72,20 @@ fn add_veth_pair_step(
     }))
 }
 
-fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
+fn plan_setting_link_owner_alias(record: &AttachmentRecord) -> Step {
     // A link without a MAC of its own, such as an ipvlan, cannot be recognised by its MAC. It is
     // created in a special link group, which identifies it until its alias is set.
     if record.shares_parent_mac() {
-        return Step::new_mark_created_link(
+        return Step::build_set_alias_and_clear_group_step(
             NetnsSide::Target,
             &record.owner.ifname,
             record.owner_mark(),
         );
     }
-    Step::new_set_owner_mark(NetnsSide::Target, &record.owner.ifname, record.owner_mark())
+    Step::build_owner_alias_step(NetnsSide::Target, &record.owner.ifname, record.owner_mark())
 }
 
-fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
+fn plan_dummy_link_creation(record: &AttachmentRecord) -> Vec<Step> {
     let link = NewTargetLink {
         ifname: record.owner.ifname.clone(),
         mac: Some(record.mac),
@@ -93,7 +93,7 @@ fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
         mtu: record.mtu,
         spec: NewLinkTypeSpec::Dummy,
     };
-    vec![Step::AddLink(link), set_owner_mark_step(record)]
+    vec![Step::AddLink(link), plan_setting_link_owner_alias(record)]
 }
 
 pub fn record_to_ipoib_child(record: &AttachmentRecord) -> IpoibChild {
@@ -106,7 +106,7 @@ pub fn record_to_ipoib_child(record: &AttachmentRecord) -> IpoibChild {
     }
 }
 
-fn create_ipoib_steps(record: &AttachmentRecord) -> Vec<Step> {
+fn plan_ipoib_child_creation(record: &AttachmentRecord) -> Vec<Step> {
     let add = IpoibStep::Add(record_to_ipoib_child(record));
-    vec![Step::Ipoib(add), set_owner_mark_step(record)]
+    vec![Step::Ipoib(add), plan_setting_link_owner_alias(record)]
 }

@@ -4,7 +4,7 @@
 //! it has to be removed from there again too.
 
 use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
-use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
+use super::{DEFAULT_MTU, LinkPlanInput, plan_host_to_target_veth_pair};
 use crate::{NetnsSide, OvsStep, Step, port_security};
 use netpipe_base::Result;
 use netpipe_lookup::ovs::OvsBridge;
@@ -20,12 +20,12 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
     let (host_ifname, _) = record.host_end()?;
 
     let mut steps = match bridge.row {
-        None => create_attachment_bridge_steps(record, bridge, input.accept_ra),
+        None => plan_ovs_bridge_for_attachment(record, bridge, input.accept_ra),
         Some(_) => Vec::new(),
     };
     steps.extend([
-        add_veth_pair_step(record, None, None)?,
-        Step::new_set_owner_mark(NetnsSide::Host, host_ifname, record.owner_mark()),
+        plan_host_to_target_veth_pair(record, None, None)?,
+        Step::build_owner_alias_step(NetnsSide::Host, host_ifname, record.owner_mark()),
     ]);
     // The userspace datapath does not fill in checksums that the sender has left to the hardware,
     // so the container must compute them itself.
@@ -33,8 +33,8 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
         steps.push(Step::Ovs(OvsStep::DisableChecksumOffload { dev: record.owner.ifname.clone() }));
     }
 
-    steps.extend(port_security::secure_and_bring_up_steps(record));
-    steps.extend(add_port_step(record));
+    steps.extend(port_security::plan_port_filter_then_link_up(record));
+    steps.extend(plan_adding_ovs_port(record));
     Ok(steps)
 }
 
@@ -64,11 +64,11 @@ pub fn create_bridge_steps(
     if has_ipv6 {
         steps.extend(disable_accept_ra_step(name, accept_ra));
     }
-    steps.push(Step::new_link_up(NetnsSide::Host, name));
+    steps.push(Step::build_link_up_step(NetnsSide::Host, name));
     steps
 }
 
-pub fn create_attachment_bridge_steps(
+pub fn plan_ovs_bridge_for_attachment(
     record: &AttachmentRecord,
     bridge: &OvsBridge,
     accept_ra: Option<&str>,
@@ -78,7 +78,7 @@ pub fn create_attachment_bridge_steps(
 }
 
 /// Returns `None` for other kinds of attachment.
-pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
+pub fn plan_adding_ovs_port(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::AddPort {
         db,
@@ -96,8 +96,8 @@ pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
 
 /// Plans taking the attachment's port, which has no VLAN settings, out of all VLANs. The port keeps its
 /// OpenFlow number and its other settings.
-pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
-    let Step::Ovs(OvsStep::AddPort { db, port }) = add_port_step(record)? else {
+pub fn plan_removing_ovs_port_from_all_vlans(record: &AttachmentRecord) -> Option<Step> {
+    let Step::Ovs(OvsStep::AddPort { db, port }) = plan_adding_ovs_port(record)? else {
         return None;
     };
     let before = Box::new(OvsPortConfig { vlan: OvsPortVlans::All, ..port.clone() });
@@ -106,13 +106,13 @@ pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
 }
 
 /// Returns `None` for other kinds of attachment.
-pub fn delete_port_step(record: &AttachmentRecord) -> Option<Step> {
+pub fn plan_deleting_ovs_port(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::DelPort { db, name, mark: record.owner_mark() }))
 }
 
 /// Plans deleting an automatically created Open vSwitch bridge, once no other attachment uses it.
-pub fn delete_unused_bridge_step(record: &AttachmentRecord) -> Option<Step> {
+pub fn plan_deleting_unused_ovs_bridge(record: &AttachmentRecord) -> Option<Step> {
     Some(Step::Ovs(OvsStep::DelBridge {
         db: record.ovs_db.clone()?,
         name: record.link.clone(),

@@ -24,7 +24,7 @@ pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarg
 
 /// Plans moving the NIC into the target. Its alias is set to netpipe's owner mark first, so that
 /// the NIC can be recognised in any namespace.
-pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+pub fn plan_moving_nic_into_target(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     let record = input.record;
     let nic = record_to_moved_nic(record)?;
     let mut steps = vec![Step::SetAlias {
@@ -43,12 +43,12 @@ pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         steps.push(Step::SetMac { name: name.clone(), mac: record.mac, before: original_mac });
     }
     if original_mtu != record.mtu {
-        steps.push(Step::new_set_mtu(NetnsSide::Target, name, record.mtu, original_mtu));
+        steps.push(Step::build_set_mtu_step(NetnsSide::Target, name, record.mtu, original_mtu));
     }
     Ok(steps)
 }
 
-pub fn return_to_host_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
+pub fn plan_returning_nic_to_host(record: &AttachmentRecord) -> Result<Vec<Step>> {
     let nic = record_to_moved_nic(record)?;
     Ok(vec![
         Step::Phys(Box::new(PhysicalNicStep::ReturnToHost(nic.clone()))),

@@ -3,7 +3,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{LinkPlanInput, set_owner_mark_step};
+use super::{LinkPlanInput, plan_setting_link_owner_alias};
 use crate::router::{NetnsConfigObject, desired_objects_for_container_port, names};
 use crate::{NetnsSide, RouterStep, RouterStepNetns, Step};
 use netpipe_base::{Error, Result};
@@ -19,7 +19,7 @@ fn require_router_port_ifname(record: &AttachmentRecord) -> Result<&IfName> {
 
 /// Plans connecting the target to its tenant's router. The router gets its routes to the target
 /// before the target's end comes up.
-pub fn attach_to_tenant_router_steps(
+pub fn plan_attaching_to_tenant_router(
     input: &LinkPlanInput<'_>,
     router: &RouterAttachPoint,
 ) -> Result<Vec<Step>> {
@@ -34,14 +34,18 @@ pub fn attach_to_tenant_router_steps(
     };
 
     let mut steps = vec![
-        RouterStepNetns::Router(router.netns.clone()).wrap_step(add_port),
-        set_owner_mark_step(record),
+        RouterStepNetns::Router(router.netns.clone()).wrap_as_step_in_netns(add_port),
+        plan_setting_link_owner_alias(record),
     ];
-    steps.extend(router_to_container_config_steps(record, router, &record.routed_addresses())?);
+    steps.extend(plan_router_port_config(
+        record,
+        router,
+        &record.addresses_routed_by_tenant_router(),
+    )?);
     Ok(steps)
 }
 
-pub fn router_to_container_config_steps(
+pub fn plan_router_port_config(
     record: &AttachmentRecord,
     router: &RouterAttachPoint,
     addresses: &[IpNetwork],
@@ -58,6 +62,6 @@ pub fn router_to_container_config_steps(
     Ok(objects
         .into_iter()
         .filter(|object| !matches!(object, NetnsConfigObject::Up(_)))
-        .map(|object| router_netns.wrap_step(RouterStep::Add(object)))
+        .map(|object| router_netns.wrap_as_step_in_netns(RouterStep::Add(object)))
         .collect())
 }

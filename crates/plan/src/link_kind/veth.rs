@@ -4,8 +4,8 @@
 //! in the peer's namespace. A veth has no carrier until both ends are up, so the peer announces its
 //! addresses in a later part of the plan.
 
-use super::{LinkPlanInput, set_owner_mark_step};
-use crate::step::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
+use super::{LinkPlanInput, plan_setting_link_owner_alias};
+use crate::step::veth_step::{TargetToTargetVeth, VethStep, wrap_step_for_peer_netns};
 use crate::{NetnsSide, Step, addressing};
 use netpipe_base::{Error, NsenterPrefix, Result};
 use netpipe_lookup::NetnsSnapshot;
@@ -22,15 +22,15 @@ pub struct VethPeerTarget<'a> {
 fn require_peer_end<'a>(
     input: &LinkPlanInput<'a>,
 ) -> Result<(VethPeerTarget<'a>, AttachmentRecord)> {
-    match (input.peer, input.record.peer_view()) {
+    match (input.peer, input.record.attachment_seen_from_veth_peer()) {
         (Some(peer), Some(peer_record)) => Ok((peer, peer_record)),
         _ => Err(Error::failed(format!("the other end of `{}` is not known", input.record.owner))),
     }
 }
 
 /// Plans creating the veth pair and configuring the peer's end. The peer announces its addresses
-/// later, when the target's end is up ([`peer_announce_steps`]).
-pub fn create_pair_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+/// later, when the target's end is up ([`plan_announcing_peer_addresses`]).
+pub fn plan_veth_pair_between_targets(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     let (peer, peer_record) = require_peer_end(input)?;
     let target_record = input.record;
     let mut steps = vec![
@@ -42,10 +42,10 @@ pub fn create_pair_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
             mtu: target_record.mtu,
             enter: peer.enter.clone(),
         })),
-        set_owner_mark_step(target_record),
-        step_in_peer_netns(
+        plan_setting_link_owner_alias(target_record),
+        wrap_step_for_peer_netns(
             peer.enter,
-            Step::new_set_owner_mark(
+            Step::build_owner_alias_step(
                 NetnsSide::Target,
                 &peer_record.owner.ifname,
                 peer_record.owner_mark(),
@@ -53,22 +53,22 @@ pub fn create_pair_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         ),
     ];
 
-    let peer_steps = peer_ip_config_steps(&peer_record, &peer_record.addresses, peer)?;
+    let peer_steps = plan_veth_peer_ip_config(&peer_record, &peer_record.addresses, peer)?;
     steps.extend(
         peer_steps
             .into_iter()
             .filter(|step| !matches!(step, Step::Announce { .. }))
-            .map(|step| step_in_peer_netns(peer.enter, step)),
+            .map(|step| wrap_step_for_peer_netns(peer.enter, step)),
     );
     Ok(steps)
 }
 
-pub fn peer_announce_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+pub fn plan_announcing_peer_addresses(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     let (peer, peer_record) = require_peer_end(input)?;
-    let announcements = peer_ip_config_steps(&peer_record, &peer_record.addresses, peer)?
+    let announcements = plan_veth_peer_ip_config(&peer_record, &peer_record.addresses, peer)?
         .into_iter()
         .filter(|step| matches!(step, Step::Announce { .. }))
-        .map(|step| step_in_peer_netns(peer.enter, step));
+        .map(|step| wrap_step_for_peer_netns(peer.enter, step));
 
     let await_carrier = Step::Veth(VethStep::AwaitCarrier {
         enter: peer.enter.clone(),
@@ -78,7 +78,7 @@ pub fn peer_announce_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
 }
 
 /// Plans configuring the peer's end. The steps are written as if the peer were the target.
-pub fn peer_ip_config_steps(
+pub fn plan_veth_peer_ip_config(
     record: &AttachmentRecord,
     addresses: &[ipnetwork::IpNetwork],
     peer: VethPeerTarget<'_>,
@@ -97,5 +97,5 @@ pub fn peer_ip_config_steps(
         announce: record.announce,
         accepts_router_advertisements: false,
     };
-    addressing::ip_config_steps(&desired, peer.netns_state)
+    addressing::plan_interface_ip_config(&desired, peer.netns_state)
 }

@@ -16,7 +16,7 @@ mod properties;
 
 /// All that carries frames between the hosts' bridges, as recorded.
 #[derive(Clone, Default)]
-pub struct RecordedPaths {
+pub struct RecordedLayer2Topology {
     /// The tunnels that have a bridge, by host and name.
     tunnels: BTreeMap<(String, IfName), TunnelEnd>,
     /// The fabric's hosts. One behind NAT has no address, because that is its router's.
@@ -78,12 +78,12 @@ pub fn fabric_vlan_of(spec: &NetworkSpec) -> Option<(IfName, VlanId)> {
 }
 
 /// Returns whether two records of one tunnel agree in all that decides where its frames go.
-pub fn has_same_path(a: &TunnelRecord, b: &TunnelRecord) -> bool {
+pub fn tunnel_records_forward_alike(a: &TunnelRecord, b: &TunnelRecord) -> bool {
     (&a.bridge, a.ovs, a.vlan, &a.vlans) == (&b.bridge, b.ovs, b.vlan, &b.vlans)
         && (&a.encap, &a.peers) == (&b.encap, &b.peers)
 }
 
-impl RecordedPaths {
+impl RecordedLayer2Topology {
     pub fn set_tunnel(&mut self, record: TunnelRecord) {
         let key = (record.host.clone(), record.name.clone());
         if record.bridge.is_none() {
@@ -103,26 +103,26 @@ impl RecordedPaths {
     }
 
     /// Returns whether the fabric joins the hosts' `bridge` in several VLANs.
-    pub fn has_parallel_fabric_vlans(&self, bridge: &IfName) -> bool {
+    pub fn has_several_fabric_vlans_on_bridge(&self, bridge: &IfName) -> bool {
         let vlans = self.fabric_vlans.values();
         self.fabric_hosts.len() > 1 && vlans.filter(|(name, _)| name == bridge).count() > 1
     }
 
     /// Returns two hosts whose STP would block a router's port of `bridge`. Routers forward BPDUs,
     /// and STP ignores VLANs. A bridge without STP keeps each BPDU in its VLAN, so one host may run it.
-    pub fn find_hosts_that_stp_parts(&self, bridge: &IfName) -> Option<[&str; 2]> {
+    pub fn find_host_pair_that_stp_would_cut_off(&self, bridge: &IfName) -> Option<[&str; 2]> {
         let mut hosts = self.stp_bridges.iter().filter_map(|(host, name)| {
             (name == bridge && self.fabric_hosts.contains_key(host)).then_some(host.as_str())
         });
         let pair = [hosts.next()?, hosts.next()?];
-        self.has_parallel_fabric_vlans(bridge).then_some(pair)
+        self.has_several_fabric_vlans_on_bridge(bridge).then_some(pair)
     }
 
     pub fn remove_tunnel(&mut self, host: &str, name: &IfName) {
         self.tunnels.remove(&(host.to_owned(), name.clone()));
     }
 
-    pub fn set_network(&mut self, name: &NetworkName, spec: &NetworkSpec) {
+    pub fn update_network_fabric_vlan(&mut self, name: &NetworkName, spec: &NetworkSpec) {
         match fabric_vlan_of(spec) {
             Some(place) => self.fabric_vlans.insert(name.clone(), place),
             None => self.fabric_vlans.remove(name),
@@ -137,14 +137,14 @@ impl RecordedPaths {
     }
 
     pub fn has_tunnel_in_fabric_vlan(&self) -> bool {
-        !Graph::new(self).list_fabric_exits().is_empty()
+        !Graph::new(self).list_fabric_ports_in_tunnel_vlans().is_empty()
     }
 
     /// Returns the loops through the fabric, and those of tunnels that pass `host`. A wide trunk
     /// has one for each run of VLANs that fare alike.
     pub fn find_loops(&self, host: &str) -> Vec<Loop<'_>> {
         let graph = Graph::new(self);
-        let exits = graph.list_exits(host).into_iter();
+        let exits = graph.list_loop_candidate_ports(host).into_iter();
         exits.filter_map(|exit| graph.find_loop(exit)).collect()
     }
 
@@ -152,7 +152,7 @@ impl RecordedPaths {
     /// so that it can be taken apart step by step.
     pub fn find_new_loop(&self, before: &Self, host: &str) -> Option<Loop<'_>> {
         let (graph, old_graph) = (Graph::new(self), Graph::new(before));
-        graph.list_exits(host).into_iter().find_map(|exit| {
+        graph.list_loop_candidate_ports(host).into_iter().find_map(|exit| {
             let found = graph.find_loop(exit)?;
             old_graph.find_loop(exit).is_none().then_some(found)
         })
@@ -168,16 +168,16 @@ struct Port<'a> {
     path: Path<'a>,
 }
 
-/// [`RecordedPaths`], indexed for following frames.
+/// [`RecordedLayer2Topology`], indexed for following frames.
 struct Graph<'a> {
-    paths: &'a RecordedPaths,
+    paths: &'a RecordedLayer2Topology,
     by_bridge: BTreeMap<(&'a str, &'a IfName), BTreeMap<&'a IfName, &'a TunnelEnd>>,
     by_key: BTreeMap<Option<u32>, Vec<&'a TunnelEnd>>,
     networks: BTreeMap<(&'a IfName, VlanId), &'a NetworkName>,
 }
 
 impl<'a> Graph<'a> {
-    fn new(paths: &'a RecordedPaths) -> Self {
+    fn new(paths: &'a RecordedLayer2Topology) -> Self {
         let networks = paths.fabric_vlans.iter();
         let mut graph = Self {
             paths,
@@ -196,12 +196,13 @@ impl<'a> Graph<'a> {
         graph
     }
 
-    fn list_exits(&self, host: &str) -> Vec<Port<'a>> {
-        [self.list_fabric_exits(), self.list_tunnel_exits(host)].concat()
+    fn list_loop_candidate_ports(&self, host: &str) -> Vec<Port<'a>> {
+        [self.list_fabric_ports_in_tunnel_vlans(), self.list_tunnel_ports_sharing_bridge(host)]
+            .concat()
     }
 
     /// Lists the fabric's ports that share their VLAN with a tunnel.
-    fn list_fabric_exits(&self) -> Vec<Port<'a>> {
+    fn list_fabric_ports_in_tunnel_vlans(&self) -> Vec<Port<'a>> {
         let mut exits = Vec::new();
         for (&(host, bridge), ends) in &self.by_bridge {
             for (&(network_bridge, vlan), &network) in &self.networks {
@@ -218,8 +219,8 @@ impl<'a> Graph<'a> {
     }
 
     /// Lists the ports of the tunnels of `host` that share their bridge with another.
-    fn list_tunnel_exits(&self, own_host: &str) -> Vec<Port<'a>> {
-        let vlans = std::cell::LazyCell::new(|| self.list_distinct_vlans());
+    fn list_tunnel_ports_sharing_bridge(&self, own_host: &str) -> Vec<Port<'a>> {
+        let vlans = std::cell::LazyCell::new(|| self.list_representative_vlans());
         let mut exits = Vec::new();
         for (&(host, bridge), ends) in &self.by_bridge {
             if host != own_host || ends.len() < 2 {
@@ -235,7 +236,7 @@ impl<'a> Graph<'a> {
     }
 
     /// Returns the first VLAN of each run that all tunnels treat alike.
-    fn list_distinct_vlans(&self) -> BTreeSet<VlanId> {
+    fn list_representative_vlans(&self) -> BTreeSet<VlanId> {
         let mut ranges = vec![(VlanId::DEFAULT, VlanId::DEFAULT)];
         for vlans in self.paths.tunnels.values().flat_map(|end| &end.vlans) {
             ranges.extend(vlans.tagged.ranges());
@@ -246,13 +247,13 @@ impl<'a> Graph<'a> {
         bounds.flatten().collect()
     }
 
-    fn tunnels_at(&self, port: Port<'a>) -> impl Iterator<Item = &'a TunnelEnd> {
+    fn tunnels_on_same_bridge_vlan(&self, port: Port<'a>) -> impl Iterator<Item = &'a TunnelEnd> {
         let ends = self.by_bridge.get(&(port.host, port.bridge)).into_iter();
         let ends = ends.flat_map(BTreeMap::values).copied();
         ends.filter(move |end| end.carries_vlan(port.vlan.get()))
     }
 
-    fn tunnel_of(&self, port: Port<'a>) -> Option<&'a TunnelEnd> {
+    fn tunnel_end_of_port(&self, port: Port<'a>) -> Option<&'a TunnelEnd> {
         let Path::Tunnel(name) = port.path else {
             return None;
         };
@@ -260,20 +261,20 @@ impl<'a> Graph<'a> {
         ends.get(name).copied()
     }
 
-    fn fabric_at(&self, port: Port<'a>) -> Option<Port<'a>> {
+    fn fabric_port_on_same_bridge_vlan(&self, port: Port<'a>) -> Option<Port<'a>> {
         let path = Path::Fabric(self.networks.get(&(port.bridge, port.vlan))?);
         let is_member = self.paths.fabric_hosts.contains_key(port.host);
         is_member.then_some(Port { path, ..port })
     }
 
     /// Returns where a frame arrives that leaves by `exit`.
-    fn list_arrivals(&self, exit: Port<'a>) -> Vec<Port<'a>> {
+    fn list_remote_ports_receiving_frame(&self, exit: Port<'a>) -> Vec<Port<'a>> {
         if let Path::Fabric(_) = exit.path {
             let hosts = self.paths.fabric_hosts.keys();
             let others = hosts.filter(|host| *host != exit.host);
             return others.map(|host| Port { host, ..exit }).collect();
         }
-        let Some(end) = self.tunnel_of(exit) else {
+        let Some(end) = self.tunnel_end_of_port(exit) else {
             return Vec::new();
         };
         let (_, key, _) = end.kind_key_and_port();
@@ -293,26 +294,26 @@ impl<'a> Graph<'a> {
 
     /// Returns the ports to which a bridge floods a frame. The ports of meshes are isolated from
     /// each other.
-    fn list_floods(&self, arrival: Port<'a>) -> Vec<Port<'a>> {
-        let is_mesh = |end: &TunnelEnd| end.record.is_mesh();
-        let is_from_mesh = self.tunnel_of(arrival).is_some_and(is_mesh);
-        let tunnels = self.tunnels_at(arrival);
+    fn list_ports_frame_is_flooded_to(&self, arrival: Port<'a>) -> Vec<Port<'a>> {
+        let is_mesh = |end: &TunnelEnd| end.record.has_bridge_port_per_remote_host();
+        let is_from_mesh = self.tunnel_end_of_port(arrival).is_some_and(is_mesh);
+        let tunnels = self.tunnels_on_same_bridge_vlan(arrival);
         tunnels
             .filter(|end| !(is_from_mesh && is_mesh(end)))
             .map(|end| Port { path: Path::Tunnel(&end.record.name), ..arrival })
-            .chain(self.fabric_at(arrival))
+            .chain(self.fabric_port_on_same_bridge_vlan(arrival))
             .filter(|exit| *exit != arrival)
             .collect()
     }
 
     fn find_loop(&self, start: Port<'a>) -> Option<Loop<'a>> {
         let end = match start.path {
-            Path::Fabric(_) if self.fabric_at(start) != Some(start) => None,
-            Path::Fabric(_) => {
-                self.find_way_back(start, |_| true).or_else(|| self.find_unanswered_tunnel(start))
-            }
+            Path::Fabric(_) if self.fabric_port_on_same_bridge_vlan(start) != Some(start) => None,
+            Path::Fabric(_) => self
+                .find_tunnel_looping_broadcast_back(start, |_| true)
+                .or_else(|| self.find_tunnel_lacking_remote_end(start)),
             // A loop that includes the fabric is found from the fabric's port.
-            Path::Tunnel(_) => self.find_way_back(start, |exit| {
+            Path::Tunnel(_) => self.find_tunnel_looping_broadcast_back(start, |exit| {
                 let place = (exit.host.to_owned(), exit.bridge.clone());
                 matches!(exit.path, Path::Tunnel(_)) && !self.paths.stp_bridges.contains(&place)
             }),
@@ -326,7 +327,7 @@ impl<'a> Graph<'a> {
     }
 
     /// Returns the tunnel from which a broadcast is flooded to `start` again, after it has left there.
-    fn find_way_back(
+    fn find_tunnel_looping_broadcast_back(
         &self,
         start: Port<'a>,
         is_open: impl Fn(&Port<'a>) -> bool,
@@ -334,13 +335,15 @@ impl<'a> Graph<'a> {
         let mut seen = BTreeSet::new();
         let mut exits = vec![start];
         while let Some(exit) = exits.pop() {
-            for arrival in self.list_arrivals(exit) {
+            for arrival in self.list_remote_ports_receiving_frame(exit) {
                 if !seen.insert(arrival) {
                     continue;
                 }
-                for next in self.list_floods(arrival).into_iter().filter(&is_open) {
+                for next in
+                    self.list_ports_frame_is_flooded_to(arrival).into_iter().filter(&is_open)
+                {
                     if next == start {
-                        return self.tunnel_of(arrival);
+                        return self.tunnel_end_of_port(arrival);
                     }
                     exits.push(next);
                 }
@@ -352,10 +355,10 @@ impl<'a> Graph<'a> {
     /// Returns a tunnel that takes the VLAN of the fabric's `port` to another host of the fabric,
     /// where no recorded end accepts it. That counts as a loop, because a host without its store
     /// sees no other end, and must judge as the others do.
-    fn find_unanswered_tunnel(&self, port: Port<'a>) -> Option<&'a TunnelEnd> {
-        self.tunnels_at(port).find(|end| {
+    fn find_tunnel_lacking_remote_end(&self, port: Port<'a>) -> Option<&'a TunnelEnd> {
+        self.tunnels_on_same_bridge_vlan(port).find(|end| {
             let path = Path::Tunnel(&end.record.name);
-            let arrivals = self.list_arrivals(Port { path, ..port });
+            let arrivals = self.list_remote_ports_receiving_frame(Port { path, ..port });
             self.paths.fabric_hosts.iter().any(|(host, address)| {
                 host != port.host
                     && address.is_some_and(|ip| end.record.has_remote(ip))

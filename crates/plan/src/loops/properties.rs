@@ -47,8 +47,8 @@ impl Site {
         self
     }
 
-    fn to_paths(&self) -> RecordedPaths {
-        let mut paths = RecordedPaths::default();
+    fn to_recorded_topology(&self) -> RecordedLayer2Topology {
+        let mut paths = RecordedLayer2Topology::default();
         for host in &self.members {
             paths.fabric_hosts.insert(format!("h{host}"), Some(address(*host)));
         }
@@ -140,7 +140,7 @@ impl Site {
     }
 
     /// Returns whether a tunnel sends one of the fabric's VLANs to a member that drops it.
-    fn has_half_of_a_loop(&self) -> bool {
+    fn has_one_sided_tunnel_in_fabric_vlan(&self) -> bool {
         self.tunnels.iter().any(|(&(host, key), tunnel)| {
             let is_dropped = |vlan| {
                 let mut members =
@@ -156,7 +156,7 @@ impl Site {
     }
 
     /// Returns the site after a random command of `host`.
-    fn after_command(&self, host: u8, random: &mut ValueGenerator<'_>) -> Self {
+    fn with_random_command_applied(&self, host: u8, random: &mut ValueGenerator<'_>) -> Self {
         let mut site = self.clone();
         let vlan = random.pick_one(&[10, 20]);
         let key = random.pick_one(&[1, 2, 3]);
@@ -188,13 +188,13 @@ impl Site {
 fn in_any_order_exactly_the_command_that_closes_a_loop_is_refused() {
     fuzz_generated(300, &|random| {
         let mut site = Site { is_ovs: random.gen_bool(), ..Site::default() };
-        let mut paths = site.to_paths();
+        let mut paths = site.to_recorded_topology();
         for _ in 0..24 {
             let host = random.pick_one(&[1, 2, 3, 4]);
-            let next = site.after_command(host, random);
-            let next_paths = next.to_paths();
+            let next = site.with_random_command_applied(host, random);
+            let next_paths = next.to_recorded_topology();
             let found = next_paths.find_new_loop(&paths, &format!("h{host}"));
-            let expected = next.storms() || next.has_half_of_a_loop();
+            let expected = next.storms() || next.has_one_sided_tunnel_in_fabric_vlan();
             assert_eq!(found.is_some(), expected, "{found:?} in {next:?}");
             if !expected {
                 (site, paths) = (next, next_paths);
@@ -203,7 +203,7 @@ fn in_any_order_exactly_the_command_that_closes_a_loop_is_refused() {
     });
 }
 
-fn build_pair(site: Site, key: u8, tagging: Tagging) -> Site {
+fn with_tunnel_between_two_hosts(site: Site, key: u8, tagging: Tagging) -> Site {
     let site = site.with_tunnel(1, key, &[2], tagging);
     site.with_tunnel(2, key, &[1], tagging)
 }
@@ -211,21 +211,21 @@ fn build_pair(site: Site, key: u8, tagging: Tagging) -> Site {
 #[test]
 fn an_old_loop_is_named_and_can_be_taken_apart() {
     let fabric = Site { members: [1, 2].into(), fabric_vlans: [10, 20].into(), ..Site::default() };
-    let site = build_pair(fabric, 1, Tagging::Trunk(&[10, 20]));
-    let before = site.to_paths();
+    let site = with_tunnel_between_two_hosts(fabric, 1, Tagging::Trunk(&[10, 20]));
+    let before = site.to_recorded_topology();
     assert_eq!(
         before.find_loops("h1")[0].to_string(),
         "VLAN 10 of `br0` on host `h1` has two paths to other hosts, the tunnel `t1` and the \
          fabric (network `net10`)"
     );
-    let after = site.with_tunnel(1, 1, &[2], Tagging::Trunk(&[10])).to_paths();
+    let after = site.with_tunnel(1, 1, &[2], Tagging::Trunk(&[10])).to_recorded_topology();
     assert!(after.find_new_loop(&before, "h1").is_none());
 }
 
 #[test]
 fn the_spanning_tree_breaks_a_loop_of_tunnels() {
-    let site = build_pair(Site::default(), 1, Tagging::None);
-    let mut paths = build_pair(site, 2, Tagging::None).to_paths();
+    let site = with_tunnel_between_two_hosts(Site::default(), 1, Tagging::None);
+    let mut paths = with_tunnel_between_two_hosts(site, 2, Tagging::None).to_recorded_topology();
     assert!(!paths.find_loops("h1").is_empty());
     paths.stp_bridges.insert(("h2".into(), "br0".parse().unwrap()));
     assert!(paths.find_loops("h1").is_empty());

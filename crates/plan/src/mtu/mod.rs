@@ -48,7 +48,7 @@ pub struct TunnelMtuLimit {
 
 /// The link whose MTU is to be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MtuSubject {
+pub enum LinkNeedingMtu {
     /// The interface of a container or router, with its access VLAN.
     Interface(Option<VlanId>),
     /// A tunnel. The limit's `mtu` is what its path carries without fragments.
@@ -73,15 +73,19 @@ impl ChosenMtus {
 
 /// Chooses the MTUs for one link. `requested` never affects the bridge or another link, except that
 /// interfaces fit the tunnels that their frames may cross.
-pub fn choose_mtus(limits: &MtuLimits, subject: MtuSubject, requested: Option<u32>) -> ChosenMtus {
+pub fn choose_mtus(
+    limits: &MtuLimits,
+    subject: LinkNeedingMtu,
+    requested: Option<u32>,
+) -> ChosenMtus {
     let narrowest_card = limits.cards.iter().copied().min();
     let uplink = limits.uplink.or(narrowest_card);
     let is_foreign = limits.bridge != BridgeMtuControl::Netpipe;
     let max_mtu = limits.max_port_mtu().unwrap_or(u32::MAX);
 
     let new_tunnel = match subject {
-        MtuSubject::Interface(_) => None,
-        MtuSubject::Tunnel { limit, can_fragment } => {
+        LinkNeedingMtu::Interface(_) => None,
+        LinkNeedingMtu::Tunnel { limit, can_fragment } => {
             let mtu = requested.filter(|mtu| can_fragment || *mtu < limit.mtu);
             let mtu = mtu.unwrap_or(limit.mtu).min(max_mtu);
             Some(TunnelMtuLimit { mtu, ..limit })
@@ -97,11 +101,11 @@ pub fn choose_mtus(limits: &MtuLimits, subject: MtuSubject, requested: Option<u3
     let bridge = bridge.unwrap_or(DEFAULT_MTU);
 
     let link = match (subject, new_tunnel) {
-        (MtuSubject::Interface(vlan), _) => {
+        (LinkNeedingMtu::Interface(vlan), _) => {
             let widest_card = limits.cards.iter().copied().max();
             let default = widest_card.map_or(bridge, |card| card.min(bridge));
             let mtu = requested.unwrap_or(default).min(max_mtu);
-            mtu.min(limits.narrowest_tunnel(vlan))
+            mtu.min(limits.lowest_tunnel_mtu_for_vlan(vlan))
         }
         (_, tunnel) => tunnel.map_or(bridge, |tunnel| tunnel.mtu),
     };
@@ -130,18 +134,18 @@ impl MtuLimits {
 
     /// Returns the MTUs of an interface without `--mtu` or a VLAN.
     pub fn default_mtus(&self) -> ChosenMtus {
-        choose_mtus(self, MtuSubject::Interface(None), None)
+        choose_mtus(self, LinkNeedingMtu::Interface(None), None)
     }
 
     /// Returns the MTU to request for a link that follows its network's `--mtu`. A bridge would
     /// silently drop what its cards cannot send, and no macvlan can exceed its parent.
     pub fn cap_network_mtu(&self, record: &AttachmentRecord) -> Option<u32> {
-        let mtu = record.network_mtu().filter(|_| record.follows_network_mtu())?;
+        let mtu = record.last_inherited_network_mtu().filter(|_| record.follows_network_mtu())?;
         let parent = self.uplink.filter(|_| record.nic.is_some());
-        Some(self.cap_by_cards(mtu).min(parent.unwrap_or(u32::MAX)))
+        Some(self.cap_mtu_to_largest_nic_mtu(mtu).min(parent.unwrap_or(u32::MAX)))
     }
 
-    pub fn cap_by_cards(&self, mtu: u32) -> u32 {
+    pub fn cap_mtu_to_largest_nic_mtu(&self, mtu: u32) -> u32 {
         let widest_card = self.cards.iter().copied().max();
         widest_card.map_or(mtu, |card| card.min(mtu))
     }
@@ -149,8 +153,8 @@ impl MtuLimits {
     /// Returns the MTUs of a router's link into a VLAN, whose network may have an MTU. Below the IPv6
     /// minimum, the gateway would lose its IPv6 address.
     pub fn router_link_mtus(&self, network_mtu: Option<Mtu>) -> ChosenMtus {
-        let requested = network_mtu.map(|mtu| self.cap_by_cards(mtu.0));
-        let chosen = choose_mtus(self, MtuSubject::Interface(None), requested);
+        let requested = network_mtu.map(|mtu| self.cap_mtu_to_largest_nic_mtu(mtu.0));
+        let chosen = choose_mtus(self, LinkNeedingMtu::Interface(None), requested);
         ChosenMtus {
             link: chosen.link.max(IPV6_MIN_MTU),
             port: chosen.port.max(IPV6_MIN_MTU),
@@ -159,7 +163,7 @@ impl MtuLimits {
     }
 
     /// Returns the lowest MTU of the tunnels that the frames of an access VLAN may cross.
-    pub fn narrowest_tunnel(&self, vlan: Option<VlanId>) -> u32 {
+    pub fn lowest_tunnel_mtu_for_vlan(&self, vlan: Option<VlanId>) -> u32 {
         let may_cross = |tunnel: &&TunnelMtuLimit| {
             let vlans = vlan.zip(tunnel.vlan);
             vlans.is_none_or(|(vlan, tunnel_vlan)| vlan == tunnel_vlan)
@@ -170,19 +174,21 @@ impl MtuLimits {
 
     /// Returns the MTU that a running link should have. It keeps its MTU unless that no longer
     /// fits, and returns to a former one that fits again.
-    pub fn running_link_mtu(&self, record: &AttachmentRecord) -> u32 {
+    pub fn choose_mtu_for_running_link(&self, record: &AttachmentRecord) -> u32 {
         let requested = requested_mtu(record);
         let vlan = record.access_vlan();
         let wanted = requested.or(self.cap_network_mtu(record));
-        let chosen = choose_mtus(self, MtuSubject::Interface(vlan), wanted).link;
+        let chosen = choose_mtus(self, LinkNeedingMtu::Interface(vlan), wanted).link;
 
         // One narrow port, such as a virtual machine's, is no reason to lower every container.
         let widest_card = self.cards.iter().copied().max();
-        let is_set_by_others =
-            self.bridge != BridgeMtuControl::Netpipe || !record.kind.has_host_end();
+        let is_set_by_others = self.bridge != BridgeMtuControl::Netpipe
+            || !record.kind.is_kind_with_veth_end_on_host();
         let uplink = self.uplink.filter(|_| is_set_by_others);
         let exceeds_uplink = widest_card.into_iter().chain(uplink).any(|mtu| record.mtu > mtu);
-        if record.mtu > self.narrowest_tunnel(vlan) || (requested.is_none() && exceeds_uplink) {
+        if record.mtu > self.lowest_tunnel_mtu_for_vlan(vlan)
+            || (requested.is_none() && exceeds_uplink)
+        {
             return chosen;
         }
         record.mtu.max(chosen.min(record.asked_mtu.unwrap_or(0)))
@@ -198,29 +204,37 @@ pub fn requested_mtu(record: &AttachmentRecord) -> Option<u32> {
 }
 
 /// Chooses the MTUs of a link that is about to be created, and writes them into its record.
-pub fn fit_new_link(limits: &MtuLimits, record: &mut AttachmentRecord) {
+pub fn set_new_link_mtus_in_record(limits: &MtuLimits, record: &mut AttachmentRecord) {
     let requested = requested_mtu(record);
     let inherited = limits.cap_network_mtu(record);
-    let chosen =
-        choose_mtus(limits, MtuSubject::Interface(record.access_vlan()), requested.or(inherited));
+    let chosen = choose_mtus(
+        limits,
+        LinkNeedingMtu::Interface(record.access_vlan()),
+        requested.or(inherited),
+    );
     if chosen.link != record.mtu {
         record.own_mtu = Some(requested.is_some());
     }
-    let wanted = requested.or(inherited.and(record.network_mtu()));
+    let wanted = requested.or(inherited.and(record.last_inherited_network_mtu()));
     record.asked_mtu = wanted.filter(|mtu| *mtu > chosen.link);
     record.mtu = chosen.link;
-    record.least_port_mtu = chosen.least_port_mtu().filter(|_| record.kind.has_host_end());
+    record.least_port_mtu =
+        chosen.least_port_mtu().filter(|_| record.kind.is_kind_with_veth_end_on_host());
 }
 
 /// Returns the record of a running link with the MTU `mtu`, and a port that suits the bridge. The
 /// original MTU is remembered for as long as the link is below it.
-pub fn resize_record(limits: &MtuLimits, record: &AttachmentRecord, mtu: u32) -> AttachmentRecord {
-    let port = choose_mtus(limits, MtuSubject::Interface(record.access_vlan()), Some(mtu)).port;
+pub fn record_with_new_mtu(
+    limits: &MtuLimits,
+    record: &AttachmentRecord,
+    mtu: u32,
+) -> AttachmentRecord {
+    let port = choose_mtus(limits, LinkNeedingMtu::Interface(record.access_vlan()), Some(mtu)).port;
     let original_mtu = record.asked_mtu.unwrap_or(record.mtu);
     AttachmentRecord {
         mtu,
         asked_mtu: (original_mtu > mtu).then_some(original_mtu),
-        least_port_mtu: (port > mtu && record.kind.has_host_end()).then_some(port),
+        least_port_mtu: (port > mtu && record.kind.is_kind_with_veth_end_on_host()).then_some(port),
         ..record.clone()
     }
 }
@@ -281,16 +295,16 @@ mod tests {
             (alone.mtu, alone.own_mtu) = (own_mtu.unwrap_or(DEFAULT_MTU), Some(own_mtu.is_some()));
             let mut member = alone.clone();
             member.inherited.get_or_insert_default().settings.mtu = Some(Mtu(network_mtu));
-            fit_new_link(&limits, &mut alone);
-            fit_new_link(&limits, &mut member);
+            set_new_link_mtus_in_record(&limits, &mut alone);
+            set_new_link_mtus_in_record(&limits, &mut member);
 
             assert_eq!(member.own_mtu, alone.own_mtu);
-            assert_eq!(limits.running_link_mtu(&member), member.mtu);
+            assert_eq!(limits.choose_mtu_for_running_link(&member), member.mtu);
             assert!(member.port_mtu() >= limits.default_mtus().bridge);
             if own_mtu.is_some() {
                 assert_eq!(member.mtu, alone.mtu);
             } else {
-                assert!(member.mtu <= limits.cap_by_cards(network_mtu));
+                assert!(member.mtu <= limits.cap_mtu_to_largest_nic_mtu(network_mtu));
                 assert!(member.mtu >= alone.mtu.min(network_mtu));
             }
         });
@@ -302,7 +316,7 @@ mod tests {
             let limits = gen_limits(values);
             let vlan = gen_vlan(values);
             let requested = values.gen_option(gen_size);
-            let chosen = choose_mtus(&limits, MtuSubject::Interface(vlan), requested);
+            let chosen = choose_mtus(&limits, LinkNeedingMtu::Interface(vlan), requested);
 
             assert_eq!(chosen.bridge, limits.default_mtus().bridge);
             assert!(chosen.port >= chosen.link.max(chosen.bridge));
@@ -326,11 +340,11 @@ mod tests {
         fuzz_generated(2000, &|values| {
             let mut limits = gen_limits(values);
             limits.tunnels.retain(|tunnel| !tunnel.is_rigid);
-            let tunnel = MtuSubject::Tunnel {
+            let tunnel = LinkNeedingMtu::Tunnel {
                 limit: TunnelMtuLimit { is_rigid: false, ..gen_tunnel(values) },
                 can_fragment: values.gen_bool(),
             };
-            let interface = MtuSubject::Interface(gen_vlan(values));
+            let interface = LinkNeedingMtu::Interface(gen_vlan(values));
             let subject = values.pick_one(&[tunnel, interface]);
             let chosen = choose_mtus(&limits, subject, values.gen_option(gen_size));
 

@@ -1,6 +1,6 @@
 //! Applies [`choose_mtus`] to the record of a tunnel from `tunnel add`.
 
-use super::{MtuLimits, MtuSubject, TunnelMtuLimit, choose_mtus};
+use super::{LinkNeedingMtu, MtuLimits, TunnelMtuLimit, choose_mtus};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::TunnelKind;
 
@@ -21,12 +21,13 @@ pub fn is_unfragmentable_ip6gretap(record: &TunnelRecord) -> bool {
     record.encap.to_kernel_form().kind == TunnelKind::Ip6gretap
 }
 
-pub fn tunnel_to_limit(tunnel: &TunnelRecord) -> TunnelMtuLimit {
+pub fn tunnel_record_to_mtu_limit(tunnel: &TunnelRecord) -> TunnelMtuLimit {
     TunnelMtuLimit {
         mtu: tunnel.mtu,
         vlan: tunnel.vlan,
         // See `vxlan_change_mtu` in drivers/net/vxlan/vxlan_core.c.
-        is_rigid: tunnel.encap.kind == TunnelKind::Vxlan && tunnel.bound_dev().is_some(),
+        is_rigid: tunnel.encap.kind == TunnelKind::Vxlan
+            && tunnel.bound_underlay_device().is_some(),
     }
 }
 
@@ -37,10 +38,10 @@ pub fn choose_tunnel_mtu(
     path_mtu: u32,
     requested: Option<u32>,
 ) -> u32 {
-    let subject = MtuSubject::Tunnel {
+    let subject = LinkNeedingMtu::Tunnel {
         limit: TunnelMtuLimit {
             mtu: max_unfragmented_mtu(record, path_mtu),
-            ..tunnel_to_limit(record)
+            ..tunnel_record_to_mtu_limit(record)
         },
         can_fragment: !is_unfragmentable_ip6gretap(record),
     };
@@ -48,20 +49,20 @@ pub fn choose_tunnel_mtu(
 }
 
 /// Gives the tunnel's link an MTU that does not resize its Linux bridge, unless the link is rigid.
-pub fn fit_tunnel_port(limits: &MtuLimits, record: &mut TunnelRecord) {
-    if !tunnel_to_limit(record).is_rigid {
-        fit_unbound_tunnel_port(limits, record);
+pub fn set_tunnel_port_mtu_in_record(limits: &MtuLimits, record: &mut TunnelRecord) {
+    if !tunnel_record_to_mtu_limit(record).is_rigid {
+        set_tunnel_port_mtu_ignoring_bound_dev(limits, record);
     }
 }
 
-/// Like [`fit_tunnel_port`], but frees a VXLAN link from its `--dev` if it has to be wider than that
+/// Like [`set_tunnel_port_mtu_in_record`], but frees a VXLAN link from its `--dev` if it has to be wider than that
 /// allows.
-pub fn fit_unbound_tunnel_port(limits: &MtuLimits, record: &mut TunnelRecord) {
+pub fn set_tunnel_port_mtu_ignoring_bound_dev(limits: &MtuLimits, record: &mut TunnelRecord) {
     if record.ovs {
         return;
     }
-    let subject = MtuSubject::Tunnel {
-        limit: TunnelMtuLimit { is_rigid: false, ..tunnel_to_limit(record) },
+    let subject = LinkNeedingMtu::Tunnel {
+        limit: TunnelMtuLimit { is_rigid: false, ..tunnel_record_to_mtu_limit(record) },
         can_fragment: true,
     };
     let port_mtu = choose_mtus(limits, subject, Some(record.mtu)).port;

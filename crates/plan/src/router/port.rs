@@ -28,7 +28,7 @@ pub fn desired_objects_for_container_port(
     bridge: Option<&IfName>,
 ) -> BTreeSet<NetnsConfigObject> {
     if let Some(bridge) = bridge {
-        return port_master_and_up_objects(port, bridge).into();
+        return desired_config_for_bridged_port(port, bridge).into();
     }
 
     let mut objects = BTreeSet::from([
@@ -52,7 +52,7 @@ pub fn desired_objects_for_container_port(
     objects
 }
 
-pub fn port_master_and_up_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
+pub fn desired_config_for_bridged_port(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
     [NetnsConfigObject::Master(port.clone(), bridge.clone()), NetnsConfigObject::Up(port.clone())]
 }
 

@@ -61,7 +61,7 @@ pub fn store_entry_with_new_uplink_name(
 
 /// Returns the new key, if `key` lists an attachment as a user of a renamed uplink.
 fn rename_uplink_in_index_key(key: &[u8], numbers: &BTreeMap<u16, u16>) -> Option<Vec<u8>> {
-    let owner = keys::parse_link_user(key)?;
+    let owner = keys::parse_attachment_from_link_user_key(key)?;
     let new_name =
         find_new_uplink_name(numbers, |old_name| keys::is_user_key_of_link(key, old_name))?;
     Some(keys::link_user_key(&owner, &new_name))

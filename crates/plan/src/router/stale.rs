@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StaleRouterEntries {
+pub enum StaleRouterFirewallState {
     /// For the table of access lists: whatever belongs to the previous owners of addresses.
     AddressOwners(Box<AddressOwnerChanges>),
     /// For the table of services: the connections to backends that have changed.
@@ -65,7 +65,7 @@ impl StaleServiceFlows {
 
     /// Returns whether the connection to `destination`, whose replies come from `reply_source`, is
     /// stale.
-    pub fn contains_flow(
+    pub fn includes_conntrack_flow(
         &self,
         protocol: L4Protocol,
         destination: SocketAddr,

@@ -34,12 +34,12 @@ pub struct TenantSnatRange(Option<Ipv4Addr>);
 impl TenantSnatRange {
     const LINK_LOCAL: Self = Self(None);
 
-    fn private_candidates() -> [Self; 3] {
+    fn candidate_private_snat_ranges() -> [Self; 3] {
         CANDIDATE_PRIVATE_RANGES.map(|first| Self(Some(first)))
     }
 
     /// Returns the first address of a private range, or `None` for the link-local range.
-    fn private_start(self) -> Option<Ipv4Addr> {
+    fn first_ip_of_private_range(self) -> Option<Ipv4Addr> {
         let Self(start) = self;
         start
     }
@@ -49,17 +49,17 @@ impl TenantSnatRange {
         let is_free = |range: &Self| {
             !used.iter().any(|subnet| subnets_overlap(*subnet, range.subnet(IpFamily::V4)))
         };
-        Self::private_candidates().into_iter().find(is_free).unwrap_or(Self::LINK_LOCAL)
+        Self::candidate_private_snat_ranges().into_iter().find(is_free).unwrap_or(Self::LINK_LOCAL)
     }
 
     pub fn is_private(self) -> bool {
-        self.private_start().is_some()
+        self.first_ip_of_private_range().is_some()
     }
 
     /// Returns the range as a subnet. For IPv6 this is always the uplinks' own subnet, which is
     /// already private.
     pub fn subnet(self, family: IpFamily) -> IpNetwork {
-        match (self.private_start(), family) {
+        match (self.first_ip_of_private_range(), family) {
             (Some(first), IpFamily::V4) => names::build_ip_network(first.into(), RANGE_PREFIX_LEN),
             _ => names::uplink_supernet(family),
         }
@@ -78,7 +78,7 @@ impl TenantSnatRange {
     /// Returns a tenant's private IPv4 address, or `None` if the tenant uses its uplink's own
     /// address.
     pub fn tenant_private_ipv4(self, number: u16) -> Option<Ipv4Addr> {
-        let start = self.private_start()?;
+        let start = self.first_ip_of_private_range()?;
         let [_host_end, router_end] = names::uplink_address_pair(number, IpFamily::V4);
         Some(same_offset_in_range(as_ipv4(router_end.ip())?, start))
     }
@@ -113,7 +113,7 @@ fn same_offset_in_range(ip: Ipv4Addr, first: Ipv4Addr) -> Ipv4Addr {
 /// Converts a tenant's private address to its link-local one, which connections from before an
 /// upgrade still use.
 pub fn private_to_link_local(ip: IpAddr) -> Option<IpAddr> {
-    let is_private = TenantSnatRange::private_candidates()
+    let is_private = TenantSnatRange::candidate_private_snat_ranges()
         .iter()
         .any(|range| range.subnet(IpFamily::V4).contains(ip));
     if !is_private {
@@ -134,7 +134,8 @@ impl FromStr for TenantSnatRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let mut candidates = Self::private_candidates().into_iter().chain([Self::LINK_LOCAL]);
+        let mut candidates =
+            Self::candidate_private_snat_ranges().into_iter().chain([Self::LINK_LOCAL]);
         candidates.find(|range| range.subnet(IpFamily::V4).to_string() == text).ok_or(())
     }
 }

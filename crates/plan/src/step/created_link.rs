@@ -1,7 +1,7 @@
 //! Finds the steps that create a host link which starts without an IPv6 link-local address.
 
 use super::nic_subinterface_step::NicSubinterfaceStep;
-use crate::link_local::{find_affected_link, find_link_gaining_address};
+use crate::link_local::{find_host_link_affected_by_step, find_link_gaining_address};
 use crate::router::names;
 use crate::{NetnsSide, OvsStep, RouterStep, Step};
 use netpipe_base::command;
@@ -12,7 +12,7 @@ use netpipe_spec::{IPV6_MIN_MTU, IfName};
 pub const OVS_BRIDGE_GROUP: u32 = 0x6e70_6f76;
 
 /// Returns the link that `step` creates, unless its MTU is too small for IPv6.
-pub fn find_created_link(step: &Step) -> Option<&IfName> {
+pub fn find_ipv6_capable_link_created_by_step(step: &Step) -> Option<&IfName> {
     let (name, mtu) = match step {
         Step::AddBridge { name, mtu, .. } => (name, *mtu),
         Step::AddVeth(pair) => (&pair.host_ifname, Some(pair.host_mtu)),
@@ -32,12 +32,12 @@ pub fn find_created_link(step: &Step) -> Option<&IfName> {
 }
 
 /// Returns the commands for what the executor does to the link that `step` creates.
-pub(super) fn format_setup_commands(step: &Step) -> Vec<String> {
+pub(super) fn format_new_link_setup_commands(step: &Step) -> Vec<String> {
     let mut commands = Vec::new();
     if let Step::Ovs(OvsStep::AddBridge { bridge, .. }) = step {
         commands.push(command!("ip link set", bridge.name, "group", OVS_BRIDGE_GROUP).to_string());
     }
-    if let Some(name) = find_created_link(step) {
+    if let Some(name) = find_ipv6_capable_link_created_by_step(step) {
         commands.push(command!("ip link set", name, "addrgenmode none").to_string());
     }
     commands
@@ -45,11 +45,11 @@ pub(super) fn format_setup_commands(step: &Step) -> Vec<String> {
 
 /// Returns the commands with which the executor closes a link after `step`, because `plan` creates
 /// that link and gives it no address.
-pub(super) fn format_closing_commands(step: &Step, plan: &[Step]) -> Vec<String> {
+pub(super) fn format_sysctls_for_addressless_link(step: &Step, plan: &[Step]) -> Vec<String> {
     let name = match step {
         Step::Ovs(OvsStep::AddBridge { bridge, .. }) => &bridge.name,
         Step::SetAlias { name, .. } | Step::Nic(NicSubinterfaceStep::Mark { name, .. })
-            if find_affected_link(step).is_some() =>
+            if find_host_link_affected_by_step(step).is_some() =>
         {
             name
         }
@@ -57,7 +57,8 @@ pub(super) fn format_closing_commands(step: &Step, plan: &[Step]) -> Vec<String>
     };
     let is_in_plan =
         |find: fn(&Step) -> Option<&IfName>| plan.iter().any(|other| find(other) == Some(name));
-    if !is_in_plan(find_created_link) || is_in_plan(find_link_gaining_address) {
+    if !is_in_plan(find_ipv6_capable_link_created_by_step) || is_in_plan(find_link_gaining_address)
+    {
         return Vec::new();
     }
     vec![

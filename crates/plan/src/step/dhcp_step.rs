@@ -7,7 +7,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::step::shell_command::{ip_address_add_flags, join_lines, run_in};
+use crate::step::shell_command::{
+    format_command_in_target_netns, ip_address_add_flags, join_lines,
+};
 use crate::{NetnsSide, Step};
 use netpipe_base::{NsenterPrefix, command};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
@@ -131,7 +133,7 @@ impl DhcpStep {
             Self::Ask(request) => Some(Step::Dhcp(Self::Forget(request.clone()))),
             Self::Follow(config) => Some(Step::Dhcp(Self::Ignore(config.clone()))),
             Self::SetAddress(address) if !address.replace => {
-                Some(Step::new_delete_address(NetnsSide::Target, &address.dev, address.ip))
+                Some(Step::build_delete_address_step(NetnsSide::Target, &address.dev, address.ip))
             }
             Self::Forget(_) | Self::Release(_) | Self::Ignore(_) | Self::SetAddress(_) => None,
         }
@@ -148,7 +150,7 @@ impl DhcpStep {
             Self::Follow(config) => format_accept_ra_commands(config, enter),
             Self::Ignore(AcceptRaConfig { dev, .. }) => {
                 let setting = format!("net.ipv6.conf.{dev}.accept_ra=0");
-                run_in(enter, &command!("sysctl -w", setting))
+                format_command_in_target_netns(enter, &command!("sysctl -w", setting))
             }
             Self::SetAddress(address) => format_address_command(address, enter),
         }
@@ -167,7 +169,10 @@ fn format_address_command(address: &ExpiringAddress, enter: &NsenterPrefix) -> S
     let preferred = format_lifetime(address.preferred);
     let flags = ip_address_add_flags(*ip);
     let lifetimes = command!("valid_lft", valid, "preferred_lft", preferred);
-    run_in(enter, &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes))
+    format_command_in_target_netns(
+        enter,
+        &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes),
+    )
 }
 
 fn format_udhcpc_or_rdisc6_command(
@@ -188,13 +193,13 @@ fn format_udhcpc_or_rdisc6_command(
             let hostname = client.hostname.as_ref().map(|name| format!("hostname:{name}"));
             command!("udhcpc -i", dev, "-n -q -t", seconds, "-T 1 -x", id)
                 .option("-x", hostname)
-                .option("-r", find_requested_ip(request.previous_lease.as_ref()))
+                .option("-r", previous_ipv4_to_request(request.previous_lease.as_ref()))
         }
         LeaseKind::Dhcp6 => command!("udhcpc6 -i", dev, "-n -q -t", seconds, "-T 1"),
         // `rdisc6 -w` takes milliseconds.
         LeaseKind::Slaac => command!("rdisc6 -1 -w", format!("{seconds}000"), dev),
     };
-    run_in(enter, &command)
+    format_command_in_target_netns(enter, &command)
 }
 
 /// Formats a client identifier, with its type byte, as hexadecimal digits without separators.
@@ -203,7 +208,7 @@ fn format_client_id_hex(id: &DhcpClientId) -> String {
     format_colon_hex(&octets).replace(':', "")
 }
 
-fn find_requested_ip(previous_lease: Option<&AddressLease>) -> Option<IpAddr> {
+fn previous_ipv4_to_request(previous_lease: Option<&AddressLease>) -> Option<IpAddr> {
     let ip = previous_lease?.address.ip();
     (ip.is_ipv4() && !ip.is_unspecified()).then_some(ip)
 }
@@ -215,14 +220,14 @@ fn format_release_command(
 ) -> String {
     let dev = &client.dev;
     let family = if kind == LeaseKind::Dhcp { "-4" } else { "-6" };
-    run_in(enter, &command!("dhclient", family, "-r", dev))
+    format_command_in_target_netns(enter, &command!("dhclient", family, "-r", dev))
 }
 
 fn format_accept_ra_commands(config: &AcceptRaConfig, enter: &NsenterPrefix) -> String {
     let dev = &config.dev;
     let format_sysctl = |(key, value): &(&str, String)| {
         let setting = format!("net.ipv6.conf.{dev}.{key}={value}");
-        run_in(enter, &command!("sysctl -w", setting))
+        format_command_in_target_netns(enter, &command!("sysctl -w", setting))
     };
     join_lines(config.sysctl_values().iter().map(format_sysctl))
 }

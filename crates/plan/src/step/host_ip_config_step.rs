@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::step::shell_command::{
-    format_announce_commands, format_iptables_deletes, ip_for_family, join_lines,
+    build_ip_command_prefix_for_family, format_announce_commands, format_iptables_deletes,
+    join_lines,
 };
 use netpipe_base::{NsenterPrefix, command, split_words};
 use netpipe_spec::{IfName, Mac};
@@ -140,7 +141,8 @@ impl HostIpConfigStep {
             Self::DelRoute { dev, route } => format_route_command("del", dev, route),
             Self::AddNeighbour { dev, neighbour } => format_neighbour_addition(dev, neighbour),
             Self::DelNeighbour { dev, neighbour } => {
-                let verb = command!("ip neigh del").literal_if(neighbour.mac.is_none(), "proxy");
+                let verb =
+                    command!("ip neigh del").append_literal_if(neighbour.mac.is_none(), "proxy");
                 command!(..verb, neighbour.ip, "dev", dev).into()
             }
             Self::SetMac { name, mac, .. } => {
@@ -173,7 +175,7 @@ impl HostIpConfigStep {
 }
 
 fn format_route_command(verb: &str, dev: &IfName, route: &RawRoute) -> String {
-    let ip = ip_for_family(route.destination);
+    let ip = build_ip_command_prefix_for_family(route.destination);
     command!(..ip, "route", verb, ..split_words(route), "dev", dev).into()
 }
 

@@ -2,7 +2,7 @@
 //! until netpipe has set the link's alias (the owner mark), the link is identified by its name,
 //! kind and parent NIC.
 
-use crate::step::shell_command::run_in;
+use crate::step::shell_command::format_command_in_target_netns;
 use netpipe_base::{NsenterPrefix, command, split_words};
 use netpipe_spec::{IfName, IpoibOptions};
 
@@ -40,7 +40,9 @@ impl IpoibStep {
                     .words(split_words(ipoib))
                     .into()
             }
-            Self::Del(child) => run_in(enter, &command!("ip link del", child.ifname)),
+            Self::Del(child) => {
+                format_command_in_target_netns(enter, &command!("ip link del", child.ifname))
+            }
         }
     }
 }

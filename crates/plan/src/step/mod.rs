@@ -237,48 +237,56 @@ pub enum Step {
 }
 
 impl Step {
-    pub fn new_link_up(side: NetnsSide, name: &IfName) -> Self {
+    pub fn build_link_up_step(side: NetnsSide, name: &IfName) -> Self {
         let name = name.clone();
         Self::SetUp { side, name }
     }
 
-    pub fn new_set_mtu(side: NetnsSide, name: &IfName, mtu: u32, before: u32) -> Self {
+    pub fn build_set_mtu_step(side: NetnsSide, name: &IfName, mtu: u32, before: u32) -> Self {
         Self::SetMtu { side, name: name.clone(), mtu, before }
     }
 
-    pub fn new_set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
+    pub fn build_master_change_step(
+        name: &IfName,
+        master: Option<&IfName>,
+        before: Option<&IfName>,
+    ) -> Self {
         Self::SetMaster { name: name.clone(), master: master.cloned(), before: before.cloned() }
     }
 
     /// Creates a step that gives a link without an alias the alias `mark`, by which netpipe
     /// recognises its own links. For a link that was created in its mark's interface group, use
-    /// `new_mark_created_link`.
-    pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
+    /// `build_set_alias_and_clear_group_step`.
+    pub fn build_owner_alias_step(side: NetnsSide, name: &IfName, mark: String) -> Self {
         Self::SetAlias { side, name: name.clone(), alias: mark, before: String::new() }
     }
 
-    pub fn new_set_sysctl(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
+    pub fn build_set_sysctl_step(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
         let before = before.to_owned();
         Self::SetSysctl { side, setting, before }
     }
 
     /// Creates a step that gives a link the alias `mark`, and takes the link out of the interface
     /// group that has identified it as netpipe's since its creation.
-    pub fn new_mark_created_link(side: NetnsSide, name: &IfName, mark: String) -> Self {
+    pub fn build_set_alias_and_clear_group_step(
+        side: NetnsSide,
+        name: &IfName,
+        mark: String,
+    ) -> Self {
         let name = name.clone();
         Self::Nic(NicSubinterfaceStep::Mark { side, name, mark })
     }
 
-    pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
+    pub fn build_enable_bridge_flag_step(name: &IfName, flag: BridgeOrPortFlag) -> Self {
         Self::SetFlag { name: name.clone(), flag, on: true }
     }
 
-    pub fn new_add_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
+    pub fn build_add_address_step(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
         let dev = dev.clone();
         Self::AddAddress { side, dev, ip }
     }
 
-    pub fn new_delete_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
+    pub fn build_delete_address_step(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
         let dev = dev.clone();
         Self::DelAddress { side, dev, ip }
     }
@@ -326,7 +334,7 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
-            Self::Router(netns, step) => netns.wrap_step(step.inverse()?),
+            Self::Router(netns, step) => netns.wrap_as_step_in_netns(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),
@@ -383,8 +391,8 @@ mod tests {
         let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
 
         let steps = [
-            Step::new_add_address(NetnsSide::Target, &name, "10.0.0.5/24".parse().unwrap()),
-            Step::new_set_sysctl(NetnsSide::Target, Sysctl::new("net/a/b", "1"), "0"),
+            Step::build_add_address_step(NetnsSide::Target, &name, "10.0.0.5/24".parse().unwrap()),
+            Step::build_set_sysctl_step(NetnsSide::Target, Sysctl::new("net/a/b", "1"), "0"),
             Step::SetMtu { side: NetnsSide::Host, name: name.clone(), mtu: 9000, before: 1500 },
             Step::Nic(NicSubinterfaceStep::Mark {
                 side: NetnsSide::Target,

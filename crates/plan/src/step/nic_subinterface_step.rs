@@ -7,7 +7,9 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::step::new_link::format_type_and_mode_args;
-use crate::step::shell_command::{join_lines, run_in, run_on};
+use crate::step::shell_command::{
+    format_command_in_target_netns, format_command_on_host_or_target, join_lines,
+};
 use crate::{NetnsSide, teardown};
 use netpipe_base::{NsenterPrefix, command};
 use netpipe_registry::nic_link::HostShim;
@@ -105,7 +107,7 @@ impl NicSubinterfaceStep {
             Self::AddVlan(vlan) => {
                 Step::Nic(Self::DelUnusedVlan { name: vlan.name, mark: vlan.mark })
             }
-            Self::AddShim { shim } => teardown::delete_host_shim_step(&shim),
+            Self::AddShim { shim } => teardown::plan_deleting_host_shim(&shim),
             Self::Mark { side, name, mark } => Step::Nic(Self::Unmark { side, name, mark }),
             Self::Unmark { side, name, mark } => Step::Nic(Self::Mark { side, name, mark }),
             Self::SetMode { name, desired: before, before: desired } => {
@@ -135,15 +137,19 @@ impl NicSubinterfaceStep {
                 .option("address", shim.mac)
                 .words(format_type_and_mode_args(shim.mode, &[]))
                 .into(),
-            Self::Mark { side, name, mark } => {
-                run_on(*side, enter, &command!("ip link set", name, "alias").quoted(mark))
-            }
-            Self::Unmark { side, name, .. } => {
-                run_on(*side, enter, &command!("ip link set", name, "alias ''"))
-            }
+            Self::Mark { side, name, mark } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("ip link set", name, "alias").quoted(mark),
+            ),
+            Self::Unmark { side, name, .. } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("ip link set", name, "alias ''"),
+            ),
             Self::SetMode { name, desired, .. } => {
                 let mode = format_type_and_mode_args(desired.mode, &desired.sources);
-                run_in(enter, &command!("ip link set", name, ..mode))
+                format_command_in_target_netns(enter, &command!("ip link set", name, ..mode))
             }
             Self::AddHostRoute(route) => format_host_route_commands(route, "add"),
             Self::DelHostRoute(route) => format_host_route_commands(route, "del"),

@@ -5,7 +5,7 @@
 
 use std::fmt::Display;
 
-use crate::step::shell_command::run_in;
+use crate::step::shell_command::format_command_in_target_netns;
 use netpipe_base::{NsenterPrefix, ShellCommand, command};
 use netpipe_spec::{IfName, Mac, OvsdbRemote, VlanId};
 use netpipe_sys::ovsdb::{
@@ -129,7 +129,10 @@ impl OvsStep {
                 return command!("ovs-appctl fdb/add", bridge, port, vlan, mac).into();
             }
             Self::DisableChecksumOffload { dev } => {
-                return run_in(enter, &command!("ethtool -K", dev, "tx off"));
+                return format_command_in_target_netns(
+                    enter,
+                    &command!("ethtool -K", dev, "tx off"),
+                );
             }
         };
         format_vsctl_prefix(db).append(&arguments).into()
@@ -140,7 +143,7 @@ fn format_add_bridge_args(bridge: &OvsBridgeConfig) -> ShellCommand {
     let name = &bridge.name;
     let datapath = bridge.datapath_type.as_ref().map(|kind| format!("datapath_type={kind}"));
     let arguments = command!("add-br", name, "-- set Bridge", name, ..datapath)
-        .literal_if(bridge.stp, "stp_enable=true")
+        .append_literal_if(bridge.stp, "stp_enable=true")
         .words(format_mac_arg(&bridge.mac))
         .words(format_owner_mark_arg(&bridge.mark));
     match bridge.mtu {

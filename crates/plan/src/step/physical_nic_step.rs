@@ -5,7 +5,7 @@
 //! mark.
 
 use crate::step::host_ip_config_step::format_neighbour_addition;
-use crate::step::shell_command::{join_lines, run_in};
+use crate::step::shell_command::{format_command_in_target_netns, join_lines};
 use netpipe_base::{NsenterPrefix, ShellCommand, command, split_words};
 use netpipe_registry::link_ends::OriginalNicState;
 use netpipe_spec::IfName;
@@ -48,8 +48,12 @@ impl PhysicalNicStep {
                 let netns = enter.netns_path();
                 match nic.original_state.radio {
                     Some(radio) => join_lines([
-                        command!(..iw_for_radio(radio), "set netns name", ..netns).to_string(),
-                        run_in(enter, &command!("ip link set", name, "name", ifname)),
+                        command!(..build_iw_phy_command_prefix(radio), "set netns name", ..netns)
+                            .to_string(),
+                        format_command_in_target_netns(
+                            enter,
+                            &command!("ip link set", name, "name", ifname),
+                        ),
                     ]),
                     None => command!("ip link set", name, "netns", ..netns, "name", ifname).into(),
                 }
@@ -73,10 +77,16 @@ impl NicMovedIntoTarget {
                 vec![command!("ip link set", ifname, "down name", name).to_string()]
             }
             Some(radio) => vec![
-                run_in(enter, &iw_for_radio(radio).literal("set netns 1")),
+                format_command_in_target_netns(
+                    enter,
+                    &build_iw_phy_command_prefix(radio).literal("set netns 1"),
+                ),
                 command!("ip link set", ifname, "name", name).to_string(),
             ],
-            None => vec![run_in(enter, &command!("ip link set", ifname, "netns 1 name", name))],
+            None => vec![format_command_in_target_netns(
+                enter,
+                &command!("ip link set", ifname, "netns 1 name", name),
+            )],
         };
 
         lines.push(
@@ -105,6 +115,6 @@ impl NicMovedIntoTarget {
     }
 }
 
-fn iw_for_radio(radio: u32) -> ShellCommand {
+fn build_iw_phy_command_prefix(radio: u32) -> ShellCommand {
     command!("iw", format!("phy#{radio}"))
 }

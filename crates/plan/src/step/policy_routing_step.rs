@@ -9,7 +9,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::Step;
-use crate::step::shell_command::{ip_for_family, run_in};
+use crate::step::shell_command::{
+    build_ip_command_prefix_for_family, format_command_in_target_netns,
+};
 use netpipe_base::{Error, NsenterPrefix, Result, ShellCommand, command, split_words};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
@@ -43,7 +45,7 @@ impl PolicyRoutingStep {
             Self::AddRule(rule) => format_rule_command("add", *rule),
             Self::DelRule(rule) => format_rule_command("del", *rule),
         };
-        run_in(enter, &command)
+        format_command_in_target_netns(enter, &command)
     }
 }
 
@@ -52,7 +54,7 @@ fn format_route_command(
     dev: &IfName,
     NonMainTableRoute { table, route }: &NonMainTableRoute,
 ) -> ShellCommand {
-    let ip = ip_for_family(route.destination);
+    let ip = build_ip_command_prefix_for_family(route.destination);
     command!(..ip, "route", verb, ..split_words(route), "dev", dev)
         .words(command!("table", table, "proto static"))
         .words(split_words(&route.format_mtu_and_advmss()))
@@ -62,7 +64,7 @@ fn format_rule_command(
     verb: &str,
     SourceRoutingRule { source, table }: SourceRoutingRule,
 ) -> ShellCommand {
-    let ip = ip_for_family(source.into());
+    let ip = build_ip_command_prefix_for_family(source.into());
     command!(..ip, "rule", verb, "from", source, "table", table)
 }
 
@@ -90,7 +92,7 @@ pub fn plan_route_and_rule_additions(
     let mut rules = desired_source_ip_rules(record, sources);
     rules.retain(|rule| !netns_state.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
-    crate::iproute_edits::apply_to_policy_steps(record, netns_state, &mut steps);
+    crate::iproute_edits::adjust_policy_routing_plan_for_edits(record, netns_state, &mut steps);
     steps
 }
 
@@ -129,7 +131,10 @@ pub fn plan_route_and_rule_removals(
 
 /// Plans deleting the attachment's source rules for `addresses`. Plans nothing for the routes,
 /// which the kernel deletes with the link.
-pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
+pub fn plan_deleting_source_ip_rules(
+    record: &AttachmentRecord,
+    addresses: &[IpNetwork],
+) -> Vec<Step> {
     let sources = addresses.iter().map(|address| address.ip());
     desired_source_ip_rules(record, sources)
         .into_iter()

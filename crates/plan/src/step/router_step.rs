@@ -10,11 +10,12 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 
 use crate::router::names::ROUTER_PORT_MAC;
-use crate::router::stale::StaleRouterEntries;
+use crate::router::stale::StaleRouterFirewallState;
 use crate::router::{DesiredOverlayLink, NetnsConfigObject};
 use crate::shaping::format_rate_limit_commands;
 use crate::step::shell_command::{
-    format_announce_commands, format_iptables_deletes, ip_for_family, join_lines,
+    build_ip_command_prefix_for_family, format_announce_commands, format_iptables_deletes,
+    join_lines,
 };
 use crate::{NetnsSide, Step, TenantExitRoutingStep};
 use netpipe_base::{NsenterPrefix, ShellCommand, command, split_words};
@@ -88,7 +89,7 @@ pub enum RouterStep {
     },
     /// Changes both chains and set elements of a table in one batch, and deletes the conntrack
     /// entries and set elements that become stale.
-    PatchTable(NftTablePatch, StaleRouterEntries),
+    PatchTable(NftTablePatch, StaleRouterFirewallState),
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
@@ -98,7 +99,7 @@ pub enum RouterStep {
 }
 
 impl RouterStepNetns {
-    pub fn wrap_step(&self, step: RouterStep) -> Step {
+    pub fn wrap_as_step_in_netns(&self, step: RouterStep) -> Step {
         Step::Router(self.clone(), Box::new(step))
     }
 }
@@ -249,7 +250,7 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
             let rule = command!("rule", change.rule_verb(), "fwmark", mark, "table", mark);
             format_route_command(verb, route)
                 .words(command!("table", mark, "proto static # and:"))
-                .words(ip_for_family(route.to))
+                .words(build_ip_command_prefix_for_family(route.to))
                 .words(rule)
                 .into()
         }
@@ -257,5 +258,5 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
 }
 
 fn format_route_command(verb: &str, route: &StaticRoute<IfName>) -> ShellCommand {
-    command!(..ip_for_family(route.to), "route", verb, ..split_words(route))
+    command!(..build_ip_command_prefix_for_family(route.to), "route", verb, ..split_words(route))
 }

@@ -21,77 +21,100 @@ const RTPROT_STATIC: u8 = 4;
 
 impl Step {
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
-        let mut commands = vec![self.format_own_command(enter)];
-        commands.extend(created_link::format_setup_commands(self));
+        let mut commands = vec![self.format_main_command_of_step(enter)];
+        commands.extend(created_link::format_new_link_setup_commands(self));
         commands.join("\n")
     }
 
     /// Like [`Self::to_shell_command`], with the commands that depend on the other steps of `plan`.
     pub fn to_shell_command_in_plan(&self, plan: &[Self], enter: &NsenterPrefix) -> String {
         let mut commands = vec![self.to_shell_command(enter)];
-        commands.extend(created_link::format_closing_commands(self, plan));
+        commands.extend(created_link::format_sysctls_for_addressless_link(self, plan));
         commands.join("\n")
     }
 
-    fn format_own_command(&self, enter: &NsenterPrefix) -> String {
+    fn format_main_command_of_step(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::AddBridge { name, mac, mtu, stp, .. } => {
                 format_add_bridge(name, *mac, *mtu, *stp)
             }
             Self::DelUnusedBridge { name, .. } => command!("ip link del", name).to_string(),
             Self::DelLink { side, name, .. } => {
-                run_on(*side, enter, &command!("ip link del", name))
+                format_command_on_host_or_target(*side, enter, &command!("ip link del", name))
             }
             Self::DelLinks { names } => {
                 join_lines(names.iter().map(|name| command!("ip link del", name)))
             }
             Self::AddVeth(pair) => format_add_veth(pair, enter),
             Self::AddLink(link) => link.to_shell_command(enter),
-            Self::SetAlias { side, name, alias, .. } => {
-                run_on(*side, enter, &command!("ip link set", name, "alias").quoted(alias))
-            }
+            Self::SetAlias { side, name, alias, .. } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("ip link set", name, "alias").quoted(alias),
+            ),
             Self::SetUp { side, name } => {
-                run_on(*side, enter, &command!("ip link set", name, "up"))
+                format_command_on_host_or_target(*side, enter, &command!("ip link set", name, "up"))
             }
             Self::SetMaster { name, master, .. } => match master {
                 Some(master) => command!("ip link set", name, "master", master).to_string(),
                 None => command!("ip link set", name, "nomaster").to_string(),
             },
-            Self::SetMtu { side, name, mtu, .. } => {
-                run_on(*side, enter, &command!("ip link set", name, "mtu", mtu))
-            }
+            Self::SetMtu { side, name, mtu, .. } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("ip link set", name, "mtu", mtu),
+            ),
             Self::SetSnooping { name, on } => format_set_mcast_snooping(name, *on),
             Self::SetStp { name, on } => {
                 command!("ip link set", name, "type bridge stp_state", u8::from(*on)).to_string()
             }
             Self::SetFlag { name, flag, on } => format_bridge_port_flag_command(name, *flag, *on),
-            Self::SetMac { name, mac, .. } => {
-                run_in(enter, &command!("ip link set", name, "address", mac))
-            }
+            Self::SetMac { name, mac, .. } => format_command_in_target_netns(
+                enter,
+                &command!("ip link set", name, "address", mac),
+            ),
             Self::Rename { name, before } => [
-                run_in(enter, &command!("ip link set", before, "name", name)),
-                run_in(enter, &command!("ip link property add dev", name, "altname", before)),
+                format_command_in_target_netns(
+                    enter,
+                    &command!("ip link set", before, "name", name),
+                ),
+                format_command_in_target_netns(
+                    enter,
+                    &command!("ip link property add dev", name, "altname", before),
+                ),
             ]
             .join(" && "),
-            Self::SetSysctl { side, setting, .. } => {
-                run_on(*side, enter, &command!("sysctl -w").quoted(setting))
-            }
+            Self::SetSysctl { side, setting, .. } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("sysctl -w").quoted(setting),
+            ),
             Self::AddAddress { side, dev, ip } => {
                 let flags = ip_address_add_flags(*ip);
-                run_on(*side, enter, &command!("ip address add", ip, ..flags, "dev", dev))
+                format_command_on_host_or_target(
+                    *side,
+                    enter,
+                    &command!("ip address add", ip, ..flags, "dev", dev),
+                )
             }
-            Self::DelAddress { side, dev, ip } => {
-                run_on(*side, enter, &command!("ip address del", ip, "dev", dev))
-            }
+            Self::DelAddress { side, dev, ip } => format_command_on_host_or_target(
+                *side,
+                enter,
+                &command!("ip address del", ip, "dev", dev),
+            ),
             Self::AddStandIn { dev, ip } => {
                 format_add_short_lived_address(enter, dev, (*ip).into())
             }
             Self::DelStandIn { dev, ip } => {
-                Self::new_delete_address(NetnsSide::Target, dev, (*ip).into())
+                Self::build_delete_address_step(NetnsSide::Target, dev, (*ip).into())
                     .to_shell_command(enter)
             }
-            Self::AddRoute(route) => run_in(enter, &format_route_command("add", route)),
-            Self::DelRoute(route) => run_in(enter, &format_route_command("del", route)),
+            Self::AddRoute(route) => {
+                format_command_in_target_netns(enter, &format_route_command("add", route))
+            }
+            Self::DelRoute(route) => {
+                format_command_in_target_netns(enter, &format_route_command("del", route))
+            }
             Self::AddRules(rules) => join_lines(rules),
             Self::DelRules(rules) => format_iptables_deletes(rules),
             Self::SecurePort { port, .. } => format_port_filter_shell_comment("write", &port.name),
@@ -131,19 +154,26 @@ pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> S
     lines.join("\n")
 }
 
-pub(crate) fn run_in(enter: &NsenterPrefix, command: &ShellCommand) -> String {
+pub(crate) fn format_command_in_target_netns(
+    enter: &NsenterPrefix,
+    command: &ShellCommand,
+) -> String {
     enter.prepend_to(command).into()
 }
 
-pub(super) fn run_on(side: NetnsSide, enter: &NsenterPrefix, command: &ShellCommand) -> String {
+pub(super) fn format_command_on_host_or_target(
+    side: NetnsSide,
+    enter: &NsenterPrefix,
+    command: &ShellCommand,
+) -> String {
     match side {
         NetnsSide::Host => command.to_string(),
-        NetnsSide::Target => run_in(enter, command),
+        NetnsSide::Target => format_command_in_target_netns(enter, command),
     }
 }
 
-pub(super) fn ip_for_family(destination: IpNetwork) -> ShellCommand {
-    command!("ip").literal_if(destination.is_ipv6(), "-6")
+pub(super) fn build_ip_command_prefix_for_family(destination: IpNetwork) -> ShellCommand {
+    command!("ip").append_literal_if(destination.is_ipv6(), "-6")
 }
 
 /// Returns the `ip address add` flags for an address that must be usable immediately.
@@ -157,8 +187,10 @@ pub(super) fn format_announce_commands(
     addresses: &[IpAddr],
 ) -> String {
     join_lines(addresses.iter().map(|ip| match ip {
-        IpAddr::V4(v4) => run_in(enter, &command!("arping -q -c 3 -U -I", dev, v4)),
-        IpAddr::V6(v6) => run_in(enter, &command!("ndsend", v6, dev)),
+        IpAddr::V4(v4) => {
+            format_command_in_target_netns(enter, &command!("arping -q -c 3 -U -I", dev, v4))
+        }
+        IpAddr::V6(v6) => format_command_in_target_netns(enter, &command!("ndsend", v6, dev)),
     }))
 }
 
@@ -171,7 +203,7 @@ pub(super) fn format_iptables_deletes(rules: &[impl ToString]) -> String {
 fn format_bridge_port_flag_command(name: &IfName, flag: BridgeOrPortFlag, on: bool) -> String {
     let state = if on { "on" } else { "off" };
     command!("ip link set", name)
-        .literal_if(flag.is_port_flag(), "type bridge_slave")
+        .append_literal_if(flag.is_port_flag(), "type bridge_slave")
         .word(&flag)
         .literal(state)
         .into()
@@ -210,7 +242,7 @@ fn format_add_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> St
     command!("ip link add", name, "address", mac)
         .option("mtu", mtu)
         .literal("type bridge")
-        .literal_if(stp, "stp_state 1")
+        .append_literal_if(stp, "stp_state 1")
         .literal("mcast_snooping 0")
         .into()
 }
@@ -231,7 +263,7 @@ fn format_add_short_lived_address(enter: &NsenterPrefix, dev: &IfName, ip: IpNet
         PLACEHOLDER_LIFETIME_SECS,
         "noprefixroute"
     );
-    run_in(enter, &command.literal_if(ip.is_ipv6(), "nodad"))
+    format_command_in_target_netns(enter, &command.append_literal_if(ip.is_ipv6(), "nodad"))
 }
 
 fn format_route_command(
@@ -245,11 +277,11 @@ fn format_route_command(
         other => Some(other.to_string()),
     };
 
-    let ip = ip_for_family(route.destination);
+    let ip = build_ip_command_prefix_for_family(route.destination);
     command!(..ip, "route", verb, ..split_words(route), "dev", dev)
         .option("tos", tos)
         .option("src", route.source)
-        .literal_if(route.onlink, "onlink")
+        .append_literal_if(route.onlink, "onlink")
         .option("proto", protocol)
         .words(split_words(&route.format_mtu_and_advmss()))
 }

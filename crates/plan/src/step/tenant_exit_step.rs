@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::step::shell_command::ip_for_family;
+use crate::step::shell_command::build_ip_command_prefix_for_family;
 use netpipe_base::{command, split_words};
 use netpipe_spec::join_with_commas;
 use netpipe_sys::route::policy_routing::NonMainTableRoute;
@@ -27,22 +27,22 @@ impl TenantExitRoutingStep {
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::AddRule(rule) => {
-                let ip = ip_for_family(rule.address.into());
+                let ip = build_ip_command_prefix_for_family(rule.address.into());
                 command!(..ip, "rule add", ..split_words(rule)).into()
             }
             Self::DelRule(rule) => {
-                let ip = ip_for_family(rule.address.into());
+                let ip = build_ip_command_prefix_for_family(rule.address.into());
                 command!(..ip, "rule del", ..split_words(rule)).into()
             }
             Self::AddRoute(NonMainTableRoute { table, route }, link) => {
-                let ip = ip_for_family(route.destination);
+                let ip = build_ip_command_prefix_for_family(route.destination);
                 command!(..ip, "route add", ..split_words(route), "dev", link)
                     .words(command!("table", table, "proto static"))
-                    .literal_if(route.onlink, "onlink")
+                    .append_literal_if(route.onlink, "onlink")
                     .into()
             }
             Self::DelRoute(NonMainTableRoute { table, route }) => {
-                let ip = ip_for_family(route.destination);
+                let ip = build_ip_command_prefix_for_family(route.destination);
                 command!(..ip, "route del", ..split_words(route), "table", table).into()
             }
             Self::DeleteConnections(addresses) => {

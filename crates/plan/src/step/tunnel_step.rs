@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::step::shell_command::{ip_for_family, join_lines};
+use crate::step::shell_command::{build_ip_command_prefix_for_family, join_lines};
 use netpipe_base::{ShellCommand, command};
 use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 
@@ -172,7 +172,7 @@ impl TunnelStep {
 }
 
 fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> ShellCommand {
-    command!(..ip_for_family(to), "route", verb, to, "dev", name)
+    command!(..build_ip_command_prefix_for_family(to), "route", verb, to, "dev", name)
 }
 
 fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
@@ -185,7 +185,7 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
         .words(command!("mtu", tunnel.mtu, "group", group, "type", kind))
         .words(format_endpoint_args(tunnel))
         .words(format_outer_header_args(tunnel))
-        .literal_if(is_not_learning, "nolearning")
+        .append_literal_if(is_not_learning, "nolearning")
         .into()
 }
 
@@ -219,7 +219,7 @@ fn format_outer_header_args(tunnel: &NewTunnelLink) -> ShellCommand {
 
     command!("ttl", ttl)
         .option(if is_gre_over_ipv6 { "tclass" } else { "tos" }, tos)
-        .literal_if(is_gre_over_ipv6, "encaplimit none")
-        .literal_if(tunnel.fragments, "nopmtudisc ignore-df")
+        .append_literal_if(is_gre_over_ipv6, "encaplimit none")
+        .append_literal_if(tunnel.fragments, "nopmtudisc ignore-df")
         .option("dstport", encap.port)
 }

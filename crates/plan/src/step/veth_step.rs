@@ -2,7 +2,7 @@
 //! an ordinary step there, which saves having a second variant of every step.
 
 use crate::step::Step;
-use crate::step::shell_command::run_in;
+use crate::step::shell_command::format_command_in_target_netns;
 use netpipe_base::{NsenterPrefix, command};
 use netpipe_spec::{IfName, Mac};
 
@@ -40,7 +40,7 @@ impl VethStep {
                 mac: Some(pair.mac),
                 mark: None,
             },
-            Self::InPeer { enter, step } => step_in_peer_netns(&enter, step.inverse()?),
+            Self::InPeer { enter, step } => wrap_step_for_peer_netns(&enter, step.inverse()?),
             Self::AwaitCarrier { .. } => return None,
         })
     }
@@ -64,17 +64,18 @@ impl VethStep {
                     .words(command!("address", peer_mac, "mtu", mtu))
                     .literal(queues)
                     .words(command!("netns", ..netns));
-                run_in(enter, &command)
+                format_command_in_target_netns(enter, &command)
             }
             Self::InPeer { enter, step } => step.to_shell_command(enter),
             Self::AwaitCarrier { enter, ifname } => {
-                let command = run_in(enter, &command!("ip link show dev", ifname));
+                let command =
+                    format_command_in_target_netns(enter, &command!("ip link show dev", ifname));
                 format!("# wait for LOWER_UP: {command}")
             }
         }
     }
 }
 
-pub fn step_in_peer_netns(enter: &NsenterPrefix, step: Step) -> Step {
+pub fn wrap_step_for_peer_netns(enter: &NsenterPrefix, step: Step) -> Step {
     Step::Veth(VethStep::InPeer { enter: enter.clone(), step: Box::new(step) })
 }

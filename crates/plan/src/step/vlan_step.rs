@@ -40,7 +40,7 @@ pub enum VlanStep {
 }
 
 impl VlanStep {
-    pub fn new_enable_filtering(bridge: &IfName) -> Self {
+    pub fn build_enable_vlan_filtering_step(bridge: &IfName) -> Self {
         Self::SetFiltering { bridge: bridge.clone(), on: true, before: false }
     }
 

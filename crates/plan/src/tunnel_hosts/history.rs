@@ -38,14 +38,17 @@ impl PeerHistory {
     }
 
     /// Makes `address` stand for whichever machine has it now.
-    pub fn name_anew(&mut self, address: IpAddr) {
+    pub fn detach_address_from_past_hosts(&mut self, address: IpAddr) {
         for past in self.hosts.values_mut() {
             past.addresses.remove(&address);
         }
         self.named_anew.insert(address);
     }
 
-    pub fn hosts_once_at(&self, address: IpAddr) -> impl Iterator<Item = &TunnelHost> {
+    pub fn hosts_that_have_had_address(
+        &self,
+        address: IpAddr,
+    ) -> impl Iterator<Item = &TunnelHost> {
         self.hosts
             .values()
             .filter(move |past| past.addresses.contains(&address))

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use history::PeerHistory;
-pub use named::NamedPeer;
+pub use named::UserSpecifiedTunnelPeer;
 use netpipe_registry::host_endpoints::{HostEndpoints, TunnelEndpoint};
 use netpipe_registry::tunnel::{PeerPath, TunnelRecord};
 use netpipe_spec::{TunnelEncapParams, TunnelHost};
 
 /// What is known about the hosts that one tunnel may lead to.
-pub struct HostFinder<'a> {
+pub struct TunnelPeerHostLocator<'a> {
     /// Empty while no shared store can be read.
     pub hosts: &'a BTreeMap<String, HostEndpoints>,
     pub history: &'a PeerHistory,
@@ -38,18 +38,18 @@ impl LocatedHost {
         self.recorded_peer != self.host.peer()
     }
 
-    pub fn stale_peer(&self) -> Option<IpAddr> {
+    pub fn old_peer_ip_if_changed(&self) -> Option<IpAddr> {
         self.recorded_peer.filter(|_| self.has_changed())
     }
 
-    pub fn new_peer(&self) -> Option<IpAddr> {
+    pub fn new_peer_ip_if_changed(&self) -> Option<IpAddr> {
         self.host.peer().filter(|_| self.has_changed())
     }
 }
 
-impl HostFinder<'_> {
+impl TunnelPeerHostLocator<'_> {
     /// Locates the record's hosts, and those that its other peers turn out to be.
-    pub fn locate_hosts(&self, record: &TunnelRecord) -> Vec<LocatedHost> {
+    pub fn find_current_addresses_of_peer_hosts(&self, record: &TunnelRecord) -> Vec<LocatedHost> {
         let is_recorded = |name: &str| record.hosts.iter().any(|host| host.name == name);
         let mut located = Vec::new();
         for known in &record.hosts {
@@ -61,7 +61,7 @@ impl HostFinder<'_> {
             });
         }
 
-        for peer in record.remotes().filter(|ip| record.host_at(*ip).is_none()) {
+        for peer in record.remotes().filter(|ip| record.find_host_by_peer_address(*ip).is_none()) {
             located.extend(
                 self.identify(peer).map(|host| LocatedHost { recorded_peer: Some(peer), host }),
             );
@@ -88,17 +88,19 @@ impl HostFinder<'_> {
     /// before one that has it today, unless that one has a counterpart there.
     fn identify(&self, address: IpAddr) -> Option<TunnelHost> {
         let known = self
-            .find_counterpart_at(address)
-            .or_else(|| self.history.hosts_once_at(address).next().cloned())
-            .or_else(|| self.find_former_owner(address))
+            .find_host_with_tunnel_end_at_address(address)
+            .or_else(|| self.history.hosts_that_have_had_address(address).next().cloned())
+            .or_else(|| self.find_host_that_left_address(address))
             .or_else(|| {
-                self.find_only_host(address, |host| host.addresses().any(|ip| ip == address))
+                self.find_unique_matching_peer_host(address, |host| {
+                    host.addresses().any(|ip| ip == address)
+                })
             })?;
         Some(self.locate(&known))
     }
 
     /// Returns the host that has left `address`, according to the store alone.
-    fn find_former_owner(&self, address: IpAddr) -> Option<TunnelHost> {
+    fn find_host_that_left_address(&self, address: IpAddr) -> Option<TunnelHost> {
         if self.history.named_anew.contains(&address) {
             return None;
         }
@@ -110,11 +112,11 @@ impl HostFinder<'_> {
             host.has_left(address)
                 && (host.at_removal.contains(&address) || self.counterparts(host).any(led_here))
         };
-        self.find_only_host(address, was_there).map(TunnelHost::into_absent)
+        self.find_unique_matching_peer_host(address, was_there).map(TunnelHost::into_absent)
     }
 
-    fn find_counterpart_at(&self, address: IpAddr) -> Option<TunnelHost> {
-        self.find_only_host(address, |host| {
+    fn find_host_with_tunnel_end_at_address(&self, address: IpAddr) -> Option<TunnelHost> {
+        self.find_unique_matching_peer_host(address, |host| {
             self.counterparts(host).any(|tunnel| tunnel.local == Some(address))
         })
     }
@@ -122,11 +124,11 @@ impl HostFinder<'_> {
     /// Returns the host that has taken a removed one's place, with its address and a counterpart.
     fn find_successor(&self, known: &TunnelHost) -> Option<TunnelHost> {
         let is_removed = self.hosts.get(&known.name)?.is_removed();
-        is_removed.then(|| self.find_counterpart_at(known.address))?
+        is_removed.then(|| self.find_host_with_tunnel_end_at_address(known.address))?
     }
 
     /// An address of several hosts, such as a floating one, stands for none of them.
-    fn find_only_host(
+    fn find_unique_matching_peer_host(
         &self,
         address: IpAddr,
         matches: impl Fn(&HostEndpoints) -> bool,
@@ -140,7 +142,7 @@ impl HostFinder<'_> {
         let host = match self.hosts.get(&known.name) {
             None => known.clone(),
             Some(endpoints) if endpoints.is_removed() => known.clone().into_absent(),
-            Some(endpoints) => match self.find_address(known, endpoints) {
+            Some(endpoints) => match self.find_current_address_of_host(known, endpoints) {
                 None => known.clone(),
                 Some(address) => {
                     let mut host = self.describe(&known.name, endpoints, address);
@@ -157,7 +159,11 @@ impl HostFinder<'_> {
     }
 
     /// Returns `None` if nothing shows where an absent host is.
-    fn find_address(&self, known: &TunnelHost, host: &HostEndpoints) -> Option<IpAddr> {
+    fn find_current_address_of_host(
+        &self,
+        known: &TunnelHost,
+        host: &HostEndpoints,
+    ) -> Option<IpAddr> {
         let has_same_family = |ip: &IpAddr| ip.is_ipv6() == known.address.is_ipv6();
         let mut tunnels = host.tunnels.iter();
         let tunnel = tunnels.find(|tunnel| Some(&tunnel.name) == known.tunnel.as_ref());
@@ -212,7 +218,10 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 /// Returns the record with each host as a peer at its present address. A peer that moves keeps its
 /// place, and the interfaces through which it may be reached.
-pub fn with_located_hosts(record: &TunnelRecord, located: &[LocatedHost]) -> TunnelRecord {
+pub fn record_with_current_peer_addresses(
+    record: &TunnelRecord,
+    located: &[LocatedHost],
+) -> TunnelRecord {
     let mut moves = Vec::new();
     for old in record.remotes() {
         let hosts = Vec::from_iter(located.iter().filter(|found| found.recorded_peer == Some(old)));
@@ -230,30 +239,30 @@ pub fn with_located_hosts(record: &TunnelRecord, located: &[LocatedHost]) -> Tun
     for (old, peer) in moves {
         if !remotes.contains(&peer) {
             remotes.push(peer);
-            let path = old.and_then(|old| record.path_to(old)).cloned();
+            let path = old.and_then(|old| record.allowed_egress_path_to_peer(old)).cloned();
             after.paths.extend(path.map(|path| PeerPath { peer, ..path }));
         }
     }
     let mut remotes = remotes.into_iter();
-    if record.encap.remote.is_some() || record.needs_remote() {
+    if record.encap.remote.is_some() || record.link_requires_remote_address() {
         after.encap.remote = remotes.next();
     }
     after.peers = remotes.collect();
 
     after.hosts.clear();
     after.add_hosts(located.iter().map(|found| &found.host));
-    after.settle_hosts();
+    after.prune_hosts_and_set_record_version();
     after
 }
 
 /// Returns the record without the addresses that a host has left, and with no new peer.
 pub fn without_stale_peers(record: &TunnelRecord, located: &[LocatedHost]) -> TunnelRecord {
-    let stale = Vec::from_iter(located.iter().filter_map(LocatedHost::stale_peer));
+    let stale = Vec::from_iter(located.iter().filter_map(LocatedHost::old_peer_ip_if_changed));
     let mut withdrawn = located.to_vec();
     for found in &mut withdrawn {
         found.host.absent |= found.recorded_peer.is_none_or(|peer| stale.contains(&peer));
     }
-    with_located_hosts(record, &withdrawn)
+    record_with_current_peer_addresses(record, &withdrawn)
 }
 
 #[cfg(test)]

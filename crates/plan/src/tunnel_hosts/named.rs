@@ -2,25 +2,25 @@
 
 use std::net::IpAddr;
 
-use super::HostFinder;
+use super::TunnelPeerHostLocator;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::TunnelHost;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedPeer {
+pub struct UserSpecifiedTunnelPeer {
     pub named: IpAddr,
     pub host: Option<TunnelHost>,
 }
 
-impl From<IpAddr> for NamedPeer {
+impl From<IpAddr> for UserSpecifiedTunnelPeer {
     fn from(named: IpAddr) -> Self {
         Self { named, host: None }
     }
 }
 
-impl NamedPeer {
+impl UserSpecifiedTunnelPeer {
     /// Returns whether the tunnel has this peer, or waits for its host.
-    pub fn is_in(&self, record: &TunnelRecord) -> bool {
+    pub fn is_peer_of_tunnel(&self, record: &TunnelRecord) -> bool {
         self.peer().is_some_and(|peer| record.has_remote(peer))
             || self.host.iter().any(|host| record.hosts.contains(host))
     }
@@ -31,10 +31,15 @@ impl NamedPeer {
     }
 }
 
-impl HostFinder<'_> {
+impl TunnelPeerHostLocator<'_> {
     /// A host that the tunnel has counts with its recorded address, because moving it is a repair's job.
-    pub fn resolve_named(&self, record: Option<&TunnelRecord>, named: &[IpAddr]) -> Vec<NamedPeer> {
-        let candidates = Vec::from_iter(named.iter().map(|ip| self.list_candidates(record, *ip)));
+    pub fn resolve_peer_addresses_to_hosts(
+        &self,
+        record: Option<&TunnelRecord>,
+        named: &[IpAddr],
+    ) -> Vec<UserSpecifiedTunnelPeer> {
+        let candidates =
+            Vec::from_iter(named.iter().map(|ip| self.list_hosts_that_had_address(record, *ip)));
 
         // An address that has passed from one host to another means the one that is not named otherwise.
         let certain = candidates.iter().filter(|hosts| hosts.len() == 1).flatten();
@@ -44,17 +49,21 @@ impl HostFinder<'_> {
             let free = hosts.iter().find(|host| !taken.contains(&&host.name));
             let host = free.or(hosts.last());
             taken.extend(host.map(|host| &host.name));
-            peers.push(NamedPeer { named, host: host.cloned() });
+            peers.push(UserSpecifiedTunnelPeer { named, host: host.cloned() });
         }
         peers
     }
 
     /// Lists the hosts that have had `address`, with the one that still has it last.
-    fn list_candidates(&self, record: Option<&TunnelRecord>, address: IpAddr) -> Vec<TunnelHost> {
+    fn list_hosts_that_had_address(
+        &self,
+        record: Option<&TunnelRecord>,
+        address: IpAddr,
+    ) -> Vec<TunnelHost> {
         let recorded = record.map_or(&[][..], |record| &record.hosts);
         let mut hosts =
             Vec::from_iter(recorded.iter().filter(|host| host.address == address).cloned());
-        for past in self.history.hosts_once_at(address) {
+        for past in self.history.hosts_that_have_had_address(address) {
             let host = match recorded.iter().find(|host| host.name == past.name) {
                 Some(host) => host.clone(),
                 None => self.find_successor(past).unwrap_or_else(|| self.locate(past)),

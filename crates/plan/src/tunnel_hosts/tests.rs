@@ -55,8 +55,8 @@ impl Site {
         self.place(host, None, None);
     }
 
-    fn finder(&self) -> HostFinder<'_> {
-        HostFinder {
+    fn finder(&self) -> TunnelPeerHostLocator<'_> {
+        TunnelPeerHostLocator {
             hosts: &self.hosts,
             history: &self.history,
             own_name: "h1",
@@ -66,15 +66,18 @@ impl Site {
     }
 
     fn follow(&mut self) -> BTreeSet<IpAddr> {
-        self.record = with_located_hosts(&self.record, &self.finder().locate_hosts(&self.record));
+        self.record = record_with_current_peer_addresses(
+            &self.record,
+            &self.finder().find_current_addresses_of_peer_hosts(&self.record),
+        );
         self.history.remember(&self.record.hosts);
         sorted(self.record.remotes())
     }
 
     fn resolve(&self, record: Option<&TunnelRecord>, named: &[u8]) -> BTreeSet<IpAddr> {
         let named = Vec::from_iter(named.iter().map(|last| ip(*last)));
-        let peers = self.finder().resolve_named(record, &named);
-        sorted(peers.iter().filter_map(NamedPeer::peer))
+        let peers = self.finder().resolve_peer_addresses_to_hosts(record, &named);
+        sorted(peers.iter().filter_map(UserSpecifiedTunnelPeer::peer))
     }
 }
 
@@ -110,12 +113,12 @@ fn a_removed_hosts_address_needs_a_counterpart_or_a_command() {
     site.place("h2", Some(2), None);
     site.remove("h2");
     site.place("h3", Some(2), None);
-    assert!(site.follow().is_empty() && site.record.is_waiting());
-    assert!(site.record.per_link_records().is_empty());
+    assert!(site.follow().is_empty() && site.record.is_waiting_for_absent_hosts());
+    assert!(site.record.split_into_record_per_link().is_empty());
     assert!(site.resolve(None, &[2]).is_empty());
 
     let history = site.history.clone();
-    site.history.name_anew(ip(2));
+    site.history.detach_address_from_past_hosts(ip(2));
     assert_eq!(site.resolve(None, &[2]), sorted([ip(2)]));
     site.history = history;
     site.place("h3", Some(2), Some(2));
@@ -155,7 +158,8 @@ mod properties {
                 if round == 0 || generator.gen_bool() {
                     let expected = sorted(places.values().chain([&FOREIGN]).map(|last| ip(*last)));
                     if generator.gen_bool() {
-                        let located = site.finder().locate_hosts(&site.record);
+                        let located =
+                            site.finder().find_current_addresses_of_peer_hosts(&site.record);
                         site.record = without_stale_peers(&site.record, &located);
                         assert!(sorted(site.record.remotes()).is_subset(&expected));
                     }

@@ -29,7 +29,7 @@ pub struct AddressUpdateSteps {
 
 /// Plans adding the `missing` addresses and then deleting the old ones. The order matters, because
 /// a link without an address loses its routes.
-pub fn address_update_steps(
+pub fn plan_in_place_address_change(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
@@ -43,7 +43,7 @@ pub fn address_update_steps(
 
     let mut steps = changes.to_steps(dev);
     if changes.deletes_ipv4() {
-        steps = with_promotion_enabled(steps, dev, netns_state);
+        steps = wrap_steps_in_promote_secondaries(steps, dev, netns_state);
     }
     AddressUpdateSteps { add_placeholders, changes: steps, delete_placeholders }
 }
@@ -96,7 +96,7 @@ impl<'a> AddressChanges<'a> {
         let dev = &after.owner.ifname;
         let mut placeholders = RequiredIpPlaceholders::default();
         for route in &self.routes_losing_source {
-            placeholders.include_route(&route.dev, route.route.clone());
+            placeholders.require_placeholder_for_route(&route.dev, route.route.clone());
         }
         for address in &self.resized {
             plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
@@ -108,7 +108,7 @@ impl<'a> AddressChanges<'a> {
         {
             // An address that is also being added as a /32 needs no separate placeholder.
             if !self.missing.contains(&address.ip().into()) {
-                placeholders.include_address(dev, address);
+                placeholders.require_placeholder_for_address(dev, address);
             }
         }
         placeholders
@@ -117,8 +117,9 @@ impl<'a> AddressChanges<'a> {
     /// Plans changing the addresses. The routes that would lose their source are deleted first, and
     /// added again last.
     fn to_steps(&self, dev: &IfName) -> Vec<Step> {
-        let add_step = |ip: &IpNetwork| Step::new_add_address(NetnsSide::Target, dev, *ip);
-        let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
+        let add_step = |ip: &IpNetwork| Step::build_add_address_step(NetnsSide::Target, dev, *ip);
+        let delete_step =
+            |ip: &IpNetwork| Step::build_delete_address_step(NetnsSide::Target, dev, *ip);
 
         let mut steps =
             Vec::from_iter(self.routes_losing_source.iter().cloned().map(Step::DelRoute));
@@ -140,7 +141,7 @@ impl<'a> AddressChanges<'a> {
 }
 
 /// Turns `promote_secondaries` on for the duration of `steps`, if it is off.
-fn with_promotion_enabled(
+fn wrap_steps_in_promote_secondaries(
     steps: Vec<Step>,
     dev: &IfName,
     netns_state: &NetnsSnapshot,
@@ -151,7 +152,7 @@ fn with_promotion_enabled(
         return steps;
     }
 
-    let enable = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
+    let enable = Step::build_set_sysctl_step(NetnsSide::Target, Sysctl::new(key, "1"), "0");
     let restore = enable.inverse();
     [enable].into_iter().chain(steps).chain(restore).collect()
 }
@@ -211,13 +212,13 @@ fn plan_ipv6_prefix_change_placeholder(
         None => (old_address, before),
     };
 
-    placeholders.include_address(dev, narrower_subnet);
+    placeholders.require_placeholder_for_address(dev, narrower_subnet);
     for route in main_table_routes_from_record(record) {
         let is_within = route.destination.prefix() > narrower_subnet.prefix()
             && narrower_subnet.contains(route.destination.ip());
         // A route through a gateway is included only if that gateway is in the narrower subnet too.
         if is_within && route.gateway.is_none_or(|ip| narrower_subnet.contains(ip)) {
-            placeholders.include_route(dev, route);
+            placeholders.require_placeholder_for_route(dev, route);
         }
     }
 }

@@ -7,7 +7,9 @@
 mod addresses;
 mod stale_routes;
 
-pub use addresses::{AddressUpdateSteps, address_update_steps, promote_secondaries_sysctl_key};
+pub use addresses::{
+    AddressUpdateSteps, plan_in_place_address_change, promote_secondaries_sysctl_key,
+};
 pub use stale_routes::find_routes_to_delete_first;
 
 use ipnetwork::IpNetwork;
@@ -24,11 +26,11 @@ use netpipe_sys::route::Route;
 /// Plans the host-side steps of an attachment change, which run before the steps in the target. If
 /// `before` is `None`, the state of the port security filter is unknown, and the only step rewrites
 /// that filter.
-pub fn host_side_update_steps(
+pub fn plan_host_side_attachment_update(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::from_iter(port_security::write_nft_table_step(after, before));
+    let mut steps = Vec::from_iter(port_security::plan_writing_port_security_table(after, before));
     let Some(before) = before else {
         return Ok(steps);
     };
@@ -38,7 +40,7 @@ pub fn host_side_update_steps(
     }
     if let Some(port) = &after.host_ifname {
         if before.port_mtu() != after.port_mtu() {
-            steps.push(Step::new_set_mtu(
+            steps.push(Step::build_set_mtu_step(
                 NetnsSide::Host,
                 port,
                 after.port_mtu(),
@@ -54,14 +56,17 @@ pub fn host_side_update_steps(
         }
     }
 
-    steps.extend(teardown::delete_host_route_steps(before, &find_freed_addresses(before, after))?);
+    steps.extend(teardown::plan_deleting_host_routes_to_container(
+        before,
+        &find_freed_addresses(before, after),
+    )?);
     Ok(steps)
 }
 
 /// Returns the static addresses of `before` that `after` does not have with any prefix length.
 pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpNetwork> {
     let mut freed = before.addresses.clone();
-    freed.retain(|old| after.all_addresses().all(|new| new.ip() != old.ip()));
+    freed.retain(|old| after.addresses_of_both_link_ends().all(|new| new.ip() != old.ip()));
     freed
 }
 
@@ -74,7 +79,7 @@ pub struct RouterPortUpdateSteps {
     pub after_lists: Vec<Step>,
 }
 
-pub fn router_port_update_steps(
+pub fn plan_router_port_update(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     port: &IfName,
@@ -82,7 +87,7 @@ pub fn router_port_update_steps(
 ) -> RouterPortUpdateSteps {
     let router_netns = RouterStepNetns::Router(router.netns.clone());
     let [old_objects, new_objects] = [before, after].map(|record| {
-        let addresses = record.routed_addresses();
+        let addresses = record.addresses_routed_by_tenant_router();
         let mut objects = desired_objects_for_container_port(
             port,
             &addresses,
@@ -96,7 +101,7 @@ pub fn router_port_update_steps(
     let mut steps = RouterPortUpdateSteps::default();
     // Whatever is new is added once the access lists cover it.
     for object in &new_objects - &old_objects {
-        steps.after_lists.push(router_netns.wrap_step(RouterStep::Add(object)));
+        steps.after_lists.push(router_netns.wrap_as_step_in_netns(RouterStep::Add(object)));
     }
     for object in &old_objects - &new_objects {
         // Delete a route to an old address before the access lists are updated, and an old gateway
@@ -106,18 +111,18 @@ pub fn router_port_update_steps(
             NetnsConfigObject::Address(..) => &mut steps.after_lists,
             _ => continue,
         };
-        step_list.push(router_netns.wrap_step(RouterStep::Del(object)));
+        step_list.push(router_netns.wrap_as_step_in_netns(RouterStep::Del(object)));
     }
     steps
 }
 
 /// Returns the default routes that netpipe sets for an attachment.
 pub fn default_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
-    if record.is_routed_by_docker() {
+    if record.are_default_routes_managed_by_docker() {
         return Vec::new();
     }
     let metrics = default_routes::metrics_for_attachment(record);
-    let defaults = default_routes::list_in_attachment_record(record).into_iter();
+    let defaults = default_routes::list_requested_default_next_hops(record).into_iter();
     defaults.flat_map(|next_hop| next_hop.to_route(metrics)).collect()
 }
 
@@ -221,8 +226,12 @@ mod tests {
             let mut missing = after.addresses.clone();
             missing.retain(|ip| !before.addresses.contains(ip));
 
-            let steps =
-                address_update_steps(&before, &after, &missing, &build_netns_snapshot(&before));
+            let steps = plan_in_place_address_change(
+                &before,
+                &after,
+                &missing,
+                &build_netns_snapshot(&before),
+            );
             let added = Vec::from_iter(steps.add_placeholders.iter().map(|step| match step {
                 Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
                 Step::AddRoute(route) => route.route.destination.to_string(),

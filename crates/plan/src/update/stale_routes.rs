@@ -75,16 +75,16 @@ impl LinkLosses {
         let loses_source =
             self.freed_addresses.iter().any(|address| Some(address.ip()) == route.source);
         let loses_family =
-            route.destination.is_ipv4() && self.loses_last_address(IpNetwork::is_ipv4);
+            route.destination.is_ipv4() && self.loses_all_matching_addresses(IpNetwork::is_ipv4);
         is_dropped || loses_gateway || loses_source || loses_family
     }
 
     fn loses_subnet_of(&self, ip: IpAddr) -> bool {
-        self.loses_last_address(|address| address.contains(ip))
+        self.loses_all_matching_addresses(|address| address.contains(ip))
     }
 
     /// Returns whether the link has a matching address before the change, but none afterwards.
-    fn loses_last_address(&self, matches: impl Fn(&IpNetwork) -> bool) -> bool {
+    fn loses_all_matching_addresses(&self, matches: impl Fn(&IpNetwork) -> bool) -> bool {
         self.old_addresses.iter().any(&matches) && !self.new_addresses.iter().any(&matches)
     }
 }

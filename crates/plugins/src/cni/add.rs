@@ -157,7 +157,7 @@ impl AddOperation<'_> {
         } else {
             None
         };
-        let network = self.prepare_network(&attach_args, &mut ipam_result)?;
+        let network = self.resolve_network_and_set_up_nat(&attach_args, &mut ipam_result)?;
         self.is_managed = network.spec.is_managed();
         // `_ports_lock` is held until the end of the function.
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
@@ -311,7 +311,7 @@ impl AddOperation<'_> {
 
     /// Resolves the container's network, fills in the gateways of `ipam_result`, and sets up NAT if
     /// needed. For NAT, the caller must hold the lock of the `ipMasq` networks.
-    fn prepare_network(
+    fn resolve_network_and_set_up_nat(
         &self,
         args: &AttachLinkArgs,
         ipam_result: &mut CniResult,
@@ -402,7 +402,7 @@ impl AddOperation<'_> {
         // Set the flag before the call, so that the rollback sends DEL even if the call fails
         // halfway.
         self.has_called_ipam = true;
-        let ipam_result = delegate.call_add()?;
+        let ipam_result = delegate.call_ipam_plugin_add()?;
         args.addresses = ipam_result
             .ips
             .iter()
@@ -429,7 +429,7 @@ impl AddOperation<'_> {
 
         let replaces_addresses = gateway_options.replaces_addresses;
         gateway::configure_host_as_gateway(self.ctx, &record.link, &gateways, replaces_addresses)
-            .map_err(|error| explain_gateway_error(error, replaces_addresses))
+            .map_err(|error| add_is_gateway_context_to_error(error, replaces_addresses))
     }
 
     /// Returns a hint for the user if netpipe cannot give the gateway's address to the bridge, or
@@ -551,7 +551,7 @@ fn restrict_request_to_pool(request: &mut AttachRequest, pool: NetworkSpec) {
 }
 
 /// Names `isGateway` in an error, and suggests `forceAddress` if that key could resolve a conflict.
-fn explain_gateway_error(error: Error, replaces_addresses: bool) -> CniError {
+fn add_is_gateway_context_to_error(error: Error, replaces_addresses: bool) -> CniError {
     let error = error.with_prefix("`isGateway`");
     if error.kind() != ErrorKind::Conflict || !error.hints().is_empty() || replaces_addresses {
         return error.into();

@@ -111,7 +111,7 @@ impl From<Error> for CniError {
 /// Runs `work` as the plugin's main operation, and preserves the CNI code of its error.
 ///
 /// `work` may be run again after an outage of the store.
-pub fn run_keeping_error_code<T>(
+pub fn run_with_retry_keeping_cni_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,
     work: impl Fn(&Context) -> Result<T, CniError>,
@@ -126,7 +126,8 @@ pub fn run_keeping_error_code<T>(
     };
 
     let outcome = ctx.retry_after_store_outage(work);
-    ctx.finish_request(warn, outcome).map_err(|error| CniError { code, error })
+    ctx.refresh_local_copy_and_print_warnings(warn, outcome)
+        .map_err(|error| CniError { code, error })
 }
 
 /// The `CNI_*` environment variables of an invocation. An unset variable is empty.

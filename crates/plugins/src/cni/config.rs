@@ -275,7 +275,7 @@ enum Family {
 
 impl Family {
     /// Tells the family of an address that has not been validated yet.
-    fn of_text(address: &str) -> Self {
+    fn from_address_text(address: &str) -> Self {
         if address.contains(':') { Self::V6 } else { Self::V4 }
     }
 }
@@ -285,7 +285,7 @@ fn split_ips_of_family(lists: &[String], family: Family) -> Vec<String> {
         .iter()
         .flat_map(|text| text.split(','))
         .map(str::trim)
-        .filter(|text| !text.is_empty() && Family::of_text(text) == family)
+        .filter(|text| !text.is_empty() && Family::from_address_text(text) == family)
         .map(str::to_owned)
         .collect()
 }

@@ -63,7 +63,7 @@ impl<'a> IpamDelegate<'a> {
         self.kind == "dhcp"
     }
 
-    pub fn call_add(&self) -> Result<CniResult, CniError> {
+    pub fn call_ipam_plugin_add(&self) -> Result<CniResult, CniError> {
         let kind = escape_and_truncate(self.kind);
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
             Ok(result) if !result.ips.is_empty() => Ok(result),

@@ -38,9 +38,10 @@ pub fn run_ipam_command(
     let host_local_or_error = HostLocalConfig::take_from_ipam_section(&mut ipam_keys, config);
     let mut remaining_options = DriverOptions::new(ipam_keys);
 
-    let ctx = remaining_options
-        .take_options::<HostGlobalOptions>()?
-        .build_context(access_mode_for(&cni_env.command), Interrupt::install_handlers()?)?;
+    let ctx = remaining_options.take_options::<HostGlobalOptions>()?.build_context(
+        store_access_mode_for_cni_command(&cni_env.command),
+        Interrupt::install_handlers()?,
+    )?;
     let ipam_call = IpamCall {
         cni_env,
         config,
@@ -54,13 +55,15 @@ pub fn run_ipam_command(
     } else {
         let host_local = host_local_or_error?;
         reject_unknown_keys(remaining_options)?;
-        require_address_source(&host_local, configured_name.as_ref())?;
+        require_ranges_or_network_name(&host_local, configured_name.as_ref())?;
         host_local
     };
-    call::run_keeping_error_code(ctx, warn, |ctx| ipam_call.dispatch_command(ctx, &host_local))
+    call::run_with_retry_keeping_cni_error_code(ctx, warn, |ctx| {
+        ipam_call.dispatch_command(ctx, &host_local)
+    })
 }
 
-fn access_mode_for(command: &str) -> StoreAccessMode {
+fn store_access_mode_for_cni_command(command: &str) -> StoreAccessMode {
     if command == "STATUS" {
         // During an outage of the store, STATUS fails, because no new address can be given out.
         StoreAccessMode::Claim
@@ -78,7 +81,9 @@ fn choose_network_name(
         return Ok(name.clone());
     }
     match main_plugin_link(config) {
-        Some(link) => Ok(NetworkName::default_for_link(&link, main_plugin_vlan(config))),
+        Some(link) => {
+            Ok(NetworkName::default_network_name_for_link(&link, main_plugin_vlan(config)))
+        }
         None => config.name.parse(),
     }
 }
@@ -146,7 +151,7 @@ impl IpamCall<'_> {
             "ADD" => return self.allocate_addresses(ctx, host_local).map(Some),
             "DEL" => reservations::release_addresses_of_owner(ctx, &self.name, &self.owner)?,
             "CHECK" => {
-                if !reservations::has_reserved_address(ctx, &self.name, &self.owner)? {
+                if !reservations::owner_has_unattached_reservation(ctx, &self.name, &self.owner)? {
                     return Err(Error::failed("its address is no longer reserved").into());
                 }
             }
@@ -227,7 +232,7 @@ impl IpamCall<'_> {
         requested_ips: &[IpAddr],
     ) -> Result<()> {
         for &ip in requested_ips {
-            let subnet = reservations::address_with_subnet_prefix(pool, &self.name, ip)?;
+            let subnet = reservations::ip_with_prefix_len_of_its_subnet(pool, &self.name, ip)?;
             pool.ranges.retain(|range| !subnet.contains(range.first));
             pool.ranges.push(ip.into());
         }
@@ -249,7 +254,7 @@ impl IpamCall<'_> {
     }
 }
 
-fn require_address_source(
+fn require_ranges_or_network_name(
     host_local: &HostLocalConfig,
     network_name: Option<&NetworkName>,
 ) -> Result<()> {

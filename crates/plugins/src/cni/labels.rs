@@ -14,7 +14,7 @@ use netpipe_base::{Error, Result};
 use netpipe_containers::podman_database::find_container_if_podman_calls;
 use netpipe_spec::labels::{
     AttachEntryPointKind, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
-    remove_unsupported_and_warn,
+    remove_unsupported_labels_with_warning,
 };
 use netpipe_spec::stateful::{StatefulContainer, declares_replicas};
 use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
@@ -47,12 +47,12 @@ pub(super) fn read_container_labels(
     let entry_point =
         if is_podman { AttachEntryPointKind::Podman } else { AttachEntryPointKind::Cni };
 
-    let sources = collect_sources_by_precedence(cni_env, config, &podman_container.labels)?;
+    let sources = collect_label_sources_by_precedence(cni_env, config, &podman_container.labels)?;
     // A mistake in an access list does not fail this function. The error is returned inside the
     // labels, and the caller raises it when it needs the lists.
     let lists = merge_access_lists(&sources);
     let mut labels = merge_labels(sources);
-    remove_unsupported_and_warn(&mut labels, entry_point, warn);
+    remove_unsupported_labels_with_warning(&mut labels, entry_point, warn);
 
     let has_volume = false;
     let compose = podman_container
@@ -60,12 +60,13 @@ pub(super) fn read_container_labels(
         .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
     // Services and ports come from the merged labels, but the access lists were merged separately.
     let parsed_labels = ContainerLabels { lists, ..ContainerLabels::parse(&labels) };
-    let stateful = podman_container.to_stateful().filter(|_| !declares_replicas(&labels));
+    let stateful =
+        podman_container.describe_container_if_stateful().filter(|_| !declares_replicas(&labels));
     Ok((parsed_labels, CniContainerIdentity { compose, stateful }))
 }
 
 /// Returns the labels from each place where runtimes put them, highest precedence first.
-fn collect_sources_by_precedence(
+fn collect_label_sources_by_precedence(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
     podman_labels: &LabelMap,
@@ -134,7 +135,7 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     let (labels, _identity) = read_container_labels(cni_env, config, &ignore_warning)?;
 
     // Lists that may be inherited from the container's image do not count.
-    let container_lists = labels.lists?.without_image_lists();
+    let container_lists = labels.lists?.without_lists_from_image_labels();
     let has_list_labels = !container_lists.is_empty();
     let has_list_keys = keys.contains_key("in") || keys.contains_key("out");
     if !has_list_labels && !has_list_keys {

@@ -71,7 +71,7 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
 
     let ranges = PortMapping::merge_into_ranges(ports);
     // Podman passes `0.0.0.0` as no address, which would clash with the same port on `[::]`.
-    Ok(PortMapping::restrict_overlaps_to_ipv4(ranges))
+    Ok(PortMapping::make_ipv4_only_if_also_published_on_ipv6(ranges))
 }
 
 /// Adds the container's published ports and aliases from the runtime to `options`.
@@ -87,7 +87,7 @@ pub(super) fn lock_and_fill_port_and_alias_options(
     network: &NetworkSpec,
     options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
-    let lock = add_published_ports(ctx, cni_env, config, name, network, options)?;
+    let lock = lock_and_add_port_mappings_to_options(ctx, cni_env, config, name, network, options)?;
     push_valid_aliases(ctx, &mut options.aliases, &parse_aliases(config)?);
     Ok(lock)
 }
@@ -104,7 +104,7 @@ fn parse_aliases(config: &CniConfig) -> Result<Vec<String>> {
     })
 }
 
-fn add_published_ports(
+fn lock_and_add_port_mappings_to_options(
     ctx: &Context,
     cni_env: &CniEnvParameters,
     config: &CniConfig,

@@ -22,7 +22,7 @@ use std::ffi::OsString;
 use serde_json::{Value, json};
 
 use crate::PluginReply;
-use call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS, run_keeping_error_code};
+use call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS, run_with_retry_keeping_cni_error_code};
 use config::CniConfig;
 use delegate::IpamDelegate;
 use netpipe_attach::{cni_ipmasq, engine_host, engine_network};
@@ -165,7 +165,7 @@ impl CniPlugin<'_> {
         // Without a namespace, as for GC and STATUS, the context is that of an ordinary netpipe
         // command.
         if container_netns.is_none() {
-            return Ok(ctx.for_origin(RequestOrigin::Netpipe));
+            return Ok(ctx.clone_with_request_origin(RequestOrigin::Netpipe));
         }
 
         let driver_call = NetworkDriverCall {
@@ -180,7 +180,7 @@ impl CniPlugin<'_> {
             // Podman, nerdctl and CRI-O bind the published ports themselves.
             binds_ports: true,
         };
-        Ok(ctx.for_origin(RequestOrigin::Driver(driver_call)))
+        Ok(ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call)))
     }
 
     fn context_with_netns(&self, access_mode: StoreAccessMode) -> Result<Context, CniError> {
@@ -196,7 +196,7 @@ impl CniPlugin<'_> {
         self.cni_env.parse_ifname()?;
 
         let ctx = self.context_with_netns(StoreAccessMode::RESTORE)?;
-        run_keeping_error_code(ctx, self.warn, |ctx| {
+        run_with_retry_keeping_cni_error_code(ctx, self.warn, |ctx| {
             add::connect_container(ctx, self.cni_env, self.config)
         })
     }
@@ -240,7 +240,7 @@ impl CniPlugin<'_> {
 
         let has_netns = container_netns.is_some();
         let ctx = self.build_context(StoreAccessMode::RESTORE, container_netns)?;
-        run_keeping_error_code(ctx, self.warn, |ctx| {
+        run_with_retry_keeping_cni_error_code(ctx, self.warn, |ctx| {
             if has_netns {
                 engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
             }
@@ -261,7 +261,7 @@ impl CniPlugin<'_> {
             &ifname,
             expected_addresses_and_routes.as_ref(),
         );
-        ctx.finish_request(self.warn, outcome)?;
+        ctx.refresh_local_copy_and_print_warnings(self.warn, outcome)?;
         self.call_ipam_plugin("CHECK")
     }
 
@@ -293,7 +293,7 @@ impl CniPlugin<'_> {
         let network_options = CniNetworkOptions::from_config(self.cni_env, self.config)?;
 
         let ctx = self.context_without_netns(StoreAccessMode::Report)?;
-        run_keeping_error_code(ctx, self.warn, |ctx| {
+        run_with_retry_keeping_cni_error_code(ctx, self.warn, |ctx| {
             self.check_container_could_connect(ctx, &network_options)
         })?;
 

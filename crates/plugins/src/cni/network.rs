@@ -247,7 +247,7 @@ impl<'a> CniNetworkOptions<'a> {
         // `CNI_IFNAME` is empty for STATUS, which is not about any one container.
         if !self.cni_env.ifname.is_empty() {
             set_or_fail_if_present("ifname", &mut options.ifname, self.cni_env.ifname.parse()?)?;
-            self.accept_router_advertisements_on_lan(&mut options);
+            self.add_accept_ra_option_if_on_lan(&mut options);
         }
 
         let link = self.resolve_link(ctx)?;
@@ -260,7 +260,7 @@ impl<'a> CniNetworkOptions<'a> {
     ///
     /// Does nothing if the user has already configured that, with the address `slaac` or with a
     /// sysctl.
-    fn accept_router_advertisements_on_lan(&self, options: &mut AttachLinkOptions) {
+    fn add_accept_ra_option_if_on_lan(&self, options: &mut AttachLinkOptions) {
         let accept_ra_key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
         let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
         let is_configured = self.addresses.iter().any(|text| text == "slaac")
@@ -304,7 +304,7 @@ impl<'a> CniNetworkOptions<'a> {
     /// Fills `args.addresses` if no other IPAM plugin is involved.
     ///
     /// The addresses that the runtime requests for the container replace those of the `address`
-    /// key. Without either, `choose_auto_or_none` decides.
+    /// key. Without either, `choose_auto_or_no_address` decides.
     pub fn fill_address_args(
         &self,
         ctx: &Context,
@@ -315,7 +315,7 @@ impl<'a> CniNetworkOptions<'a> {
         let address_texts =
             if has_requested_ips { &runtime_requested_texts } else { &self.addresses };
 
-        let source = self.load_address_source(ctx, args, address_texts)?;
+        let source = self.load_network_and_inline_subnets(ctx, args, address_texts)?;
         // Parse the given addresses. The network supplies the prefix length of one that has none.
         for text in address_texts {
             args.addresses.push(self.parse_address(text, &source.name, &source.network)?);
@@ -333,7 +333,7 @@ impl<'a> CniNetworkOptions<'a> {
             }
         }
         if args.addresses.is_empty() {
-            args.addresses.push(self.choose_auto_or_none(ctx, &source));
+            args.addresses.push(self.choose_auto_or_no_address(ctx, &source));
         }
 
         // Work out the subnets in which `auto` allocates. Inline subnets take the place of the
@@ -353,7 +353,7 @@ impl<'a> CniNetworkOptions<'a> {
 
     /// Looks up the container's network, and combines it with the inline subnets. Takes the
     /// subnets out of `args.options`.
-    fn load_address_source(
+    fn load_network_and_inline_subnets(
         &self,
         ctx: &Context,
         args: &mut AttachLinkArgs,
@@ -377,7 +377,7 @@ impl<'a> CniNetworkOptions<'a> {
         Ok(AddressSource { name, network, inline_pool, is_named: request.network.is_some() })
     }
 
-    fn choose_auto_or_none(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
+    fn choose_auto_or_no_address(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
         let asks_for_allocation = source.has_inline_subnets()
             || source.is_named
             || self.config.uses_same_plugin_for_ipam();
@@ -454,7 +454,7 @@ impl<'a> CniNetworkOptions<'a> {
     ) -> Result<AddressSpec> {
         if let Ok(ip) = text.parse::<IpAddr>() {
             let subnets = self.with_static_address_subnets(network);
-            return ip_to_address_spec(ipam::address_with_subnet_prefix(
+            return ip_to_address_spec(ipam::ip_with_prefix_len_of_its_subnet(
                 &subnets,
                 network_name,
                 ip,

@@ -59,7 +59,7 @@ fn assert_bad_input_error(error: &CniError) {
     ));
 }
 
-fn checked_parse_outcome(text: &[u8]) -> Result<(), Value> {
+fn parse_config_asserting_bad_input_error(text: &[u8]) -> Result<(), Value> {
     let Err(error) = parse_and_validate_config(text) else {
         return Ok(());
     };
@@ -82,13 +82,13 @@ fn configs_parse_or_fail_as_bad_input() {
     }
 
     netpipe_fuzz::fuzz_bytes(CONFIG_FUZZ_CASES, &samples, &|text| {
-        let outcome = checked_parse_outcome(text);
+        let outcome = parse_config_asserting_bad_input_error(text);
         // Runtimes add keys and re-serialize the configuration, which must not change the outcome.
         match serde_json::from_slice::<Value>(text) {
             Ok(Value::Object(mut object)) => {
                 object.insert("cni.dev/other".into(), json!({ "a": null }));
                 let rewritten = serde_json::to_vec_pretty(&object).unwrap();
-                assert_eq!(checked_parse_outcome(&rewritten), outcome);
+                assert_eq!(parse_config_asserting_bad_input_error(&rewritten), outcome);
             }
             Ok(_) => {}
             Err(_) => assert_eq!(outcome, Err(DECODE_FAILURE.into())),

@@ -138,7 +138,7 @@ impl ReferencePluginOptions {
         let implied_plugin = ImpliedPlugin::of(section);
         let macvlan_or_ipvlan = subinterface_kind(section);
         let netpipe_link_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
-        let nic_link = take_nic_link(section, macvlan_or_ipvlan, netpipe_link_key)?;
+        let nic_link = take_nic_keys_as_link_arg(section, macvlan_or_ipvlan, netpipe_link_key)?;
         let device_selector = take_device_selector(section, runtime_device_id)?;
 
         if let Some(link) = nic_link {
@@ -277,7 +277,7 @@ fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
 ///
 /// `netpipe_key` is netpipe's own link key, if one is set. Fails if two keys name a link, except
 /// for `device` with `hwaddr`.
-fn take_nic_link(
+fn take_nic_keys_as_link_arg(
     section: &mut CniConfigMap,
     kind: LinkKind,
     netpipe_key: Option<&'static str>,
@@ -390,7 +390,8 @@ fn device_sysfs_path(id: &str) -> PathBuf {
 /// Returns the name of a device's network interface. For a virtio device, the interface is one
 /// directory level deeper.
 pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
-    let name = first_ifname_in(device).or_else(|| first_ifname_in_virtio_children(device));
+    let name =
+        first_ifname_of_sysfs_device(device).or_else(|| first_ifname_in_virtio_children(device));
 
     name.ok_or_else(|| {
         let device = escape_and_truncate(&device.to_string_lossy());
@@ -399,7 +400,7 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
     })
 }
 
-fn first_ifname_in(device: &Path) -> Option<String> {
+fn first_ifname_of_sysfs_device(device: &Path) -> Option<String> {
     let entry = fs::read_dir(device.join("net")).ok()?.find_map(|entry| entry.ok())?;
     entry.file_name().into_string().ok()
 }
@@ -409,7 +410,7 @@ fn first_ifname_in_virtio_children(device: &Path) -> Option<String> {
         .ok()?
         .flatten()
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("virtio"))
-        .find_map(|entry| first_ifname_in(&entry.path()))
+        .find_map(|entry| first_ifname_of_sysfs_device(&entry.path()))
 }
 
 #[cfg(test)]

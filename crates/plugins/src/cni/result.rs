@@ -163,13 +163,13 @@ impl CniResult {
     /// `source` was built.
     pub fn copy_gateways_from(&mut self, source: &Self) {
         for ip in &mut self.ips {
-            if let Some(entry) = source.find_entry_for(ip.address) {
+            if let Some(entry) = source.find_ip_config_for_address(ip.address) {
                 ip.gateway = entry.gateway.or(ip.gateway);
             }
         }
     }
 
-    fn find_entry_for(&self, address: IpNetwork) -> Option<&CniIpConfig> {
+    fn find_ip_config_for_address(&self, address: IpNetwork) -> Option<&CniIpConfig> {
         if let Some(entry) = self.ips.iter().find(|entry| entry.address == address) {
             return Some(entry);
         }

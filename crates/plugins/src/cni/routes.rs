@@ -192,13 +192,15 @@ fn cni_route_to_spec(
     family_gateway: Option<IpAddr>,
 ) -> Result<RouteSpec, CniError> {
     let mut attributes = route.others.clone();
-    let scope = take_number(&mut attributes, "scope")?.unwrap_or(RT_SCOPE_UNIVERSE);
+    let scope =
+        take_nonzero_route_attribute(&mut attributes, "scope")?.unwrap_or(RT_SCOPE_UNIVERSE);
     let via = choose_next_hop(route, scope, family_gateway)?;
-    let metric = take_number(&mut attributes, "priority")?;
+    let metric = take_nonzero_route_attribute(&mut attributes, "priority")?;
     // The main table is written as no table.
-    let table = take_number(&mut attributes, "table")?.filter(|table| *table != RT_TABLE_MAIN);
-    let mtu = take_number(&mut attributes, "mtu")?;
-    let advmss = take_number(&mut attributes, "advmss")?;
+    let table = take_nonzero_route_attribute(&mut attributes, "table")?
+        .filter(|table| *table != RT_TABLE_MAIN);
+    let mtu = take_nonzero_route_attribute(&mut attributes, "mtu")?;
+    let advmss = take_nonzero_route_attribute(&mut attributes, "advmss")?;
     if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(&escape_and_truncate(key), value, hint));
@@ -219,7 +221,10 @@ fn cni_route_to_spec(
 }
 
 /// Removes a numeric attribute. Zero counts as unset.
-fn take_number(attributes: &mut Map<String, Value>, key: &str) -> Result<Option<u32>> {
+fn take_nonzero_route_attribute(
+    attributes: &mut Map<String, Value>,
+    key: &str,
+) -> Result<Option<u32>> {
     let Some(value) = attributes.remove(key) else {
         return Ok(None);
     };

@@ -33,11 +33,14 @@ pub enum ProviderMessage {
 }
 
 impl ProviderMessage {
-    fn set_env(name: &str, value: impl Display) -> Self {
+    fn new_env_var_message(name: &str, value: impl Display) -> Self {
         Self::SetEnv(format!("{name}={value}"))
     }
 
-    pub fn describe_each(verb: &str, items: impl IntoIterator<Item = impl Display>) -> Vec<Self> {
+    pub fn build_info_message_per_item(
+        verb: &str,
+        items: impl IntoIterator<Item = impl Display>,
+    ) -> Vec<Self> {
         Vec::from_iter(items.into_iter().map(|item| Self::Info(format!("{verb} {item}"))))
     }
 
@@ -80,21 +83,21 @@ pub fn list_env_messages(
     if let Some(spec) = &declared.tunnel
         && let Some(tunnel) = netpipe_host::tunnel::find(ctx, &spec.name)?
     {
-        messages.push(ProviderMessage::set_env("MTU", tunnel.mtu));
+        messages.push(ProviderMessage::new_env_var_message("MTU", tunnel.mtu));
     }
 
     let reservations = match compose_provider::find_service_record(ctx, project, service)? {
-        Some(record) => addresses::resolve_auto_addresses(ctx, &record, declared)?,
+        Some(record) => addresses::replace_auto_with_reserved_ips(ctx, &record, declared)?,
         None => declared.addresses.clone(),
     };
     for (number, reservation) in (1..).zip(reservations) {
         let Some(ip) = reservation.ip else {
             continue;
         };
-        messages.push(ProviderMessage::set_env(&format!("ADDRESS_{number}"), ip));
+        messages.push(ProviderMessage::new_env_var_message(&format!("ADDRESS_{number}"), ip));
         if let Some(label) = &reservation.label {
             let name = format!("ADDRESS_{}", reservation_label_to_env_name(label));
-            messages.push(ProviderMessage::set_env(&name, ip));
+            messages.push(ProviderMessage::new_env_var_message(&name, ip));
         }
     }
     Ok(messages)
@@ -104,15 +107,15 @@ fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<Provi
     let mut messages = Vec::new();
     let bridge = declared.bridge_name().or_else(|| declared.network.as_ref()?.1.bridge.as_ref());
     if let Some(bridge) = &bridge {
-        messages.push(ProviderMessage::set_env("BRIDGE", bridge));
+        messages.push(ProviderMessage::new_env_var_message("BRIDGE", bridge));
     }
     if let Some((name, spec)) = &declared.network {
-        messages.push(ProviderMessage::set_env("NETWORK", name));
+        messages.push(ProviderMessage::new_env_var_message("NETWORK", name));
         let subnets = comma_list_or_dash(declared.subnets());
-        messages.push(ProviderMessage::set_env("SUBNET", subnets));
+        messages.push(ProviderMessage::new_env_var_message("SUBNET", subnets));
         if !spec.gateways.is_empty() {
             let gateways = comma_list_or_dash(&spec.gateways);
-            messages.push(ProviderMessage::set_env("GATEWAY", gateways));
+            messages.push(ProviderMessage::new_env_var_message("GATEWAY", gateways));
         }
     }
 
@@ -122,13 +125,13 @@ fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<Provi
             Some((name, _)) => format!("net:{name}"),
             None => bridge.to_string(),
         };
-        messages.push(ProviderMessage::set_env("LINK", link));
+        messages.push(ProviderMessage::new_env_var_message("LINK", link));
     }
     if let Some(vlan) = &declared.vlan {
-        messages.push(ProviderMessage::set_env("VLAN", vlan));
+        messages.push(ProviderMessage::new_env_var_message("VLAN", vlan));
     }
     if let Some(tunnel) = &declared.tunnel {
-        messages.push(ProviderMessage::set_env("TUNNEL", &tunnel.name));
+        messages.push(ProviderMessage::new_env_var_message("TUNNEL", &tunnel.name));
     }
     messages
 }
@@ -150,14 +153,15 @@ pub fn handle_down(
         let _lock = lock_all_claims_on_host(ctx)?;
         let record = compose_provider::find_service_or_reject_other_netns(ctx, project, service)?;
         ctx.interrupt.fail_if_interrupted()?;
-        record.map(|record| release::take_down(ctx, record)).transpose()
+        record.map(|record| release::release_all_resources_of_service(ctx, record)).transpose()
     })?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
     let outcome = outcome.unwrap_or_default();
-    let mut messages = ProviderMessage::describe_each("removed", outcome.removed);
-    messages.extend(ProviderMessage::describe_each("left", outcome.handed_over));
-    messages.extend(ProviderMessage::describe_each("goes later:", outcome.still_in_use));
+    let mut messages = ProviderMessage::build_info_message_per_item("removed", outcome.removed);
+    messages.extend(ProviderMessage::build_info_message_per_item("left", outcome.handed_over));
+    messages
+        .extend(ProviderMessage::build_info_message_per_item("goes later:", outcome.still_in_use));
     Ok(messages)
 }
 
@@ -172,13 +176,13 @@ pub fn dry_run_down(
         return Ok(commands);
     };
     if let Some(claim) = &record.network {
-        for (ip, _) in ctx.registry()?.compose_reservations(record, &claim.name)? {
+        for (ip, _) in ctx.registry()?.list_compose_reserved_addresses(record, &claim.name)? {
             commands.push(command!("netpipe ip release", claim.name, ip).to_string());
         }
     }
 
-    let mut objects = release::list_objects_to_remove(ctx, record)?;
-    if release::describe_guard_of_others(ctx, record)?.is_some() {
+    let mut objects = release::list_resources_deleted_on_release(ctx, record)?;
+    if release::explain_if_others_restricted_network(ctx, record)?.is_some() {
         objects.retain(|object| !matches!(object, SharedObjectName::Network(_)));
     }
     commands.extend(objects.iter().map(format_delete_command));

@@ -37,7 +37,7 @@ impl OptionOverride {
         Self { cli_name, compose_name, help }
     }
 
-    const fn new_help(name: &'static str, help: &'static str) -> Self {
+    const fn new_help_text_override(name: &'static str, help: &'static str) -> Self {
         Self::renamed(name, name, help)
     }
 }
@@ -57,9 +57,9 @@ impl CliToComposeOptionRenames for BridgeOptions {
             OptionOverride::renamed("address", "bridge-address", "An address of the host on the bridge; may be a list"),
             OptionOverride::renamed("mtu", "bridge-mtu", "The bridge's MTU in bytes"),
             OptionOverride::renamed("port", "bridge-port", "An interface of the host that becomes a port of the bridge; may be a list"),
-            OptionOverride::new_help("stp", "Run the spanning tree protocol on the bridge"),
-            OptionOverride::new_help("vlan-filtering", "Turn on VLAN filtering on the bridge"),
-            OptionOverride::new_help("datapath", "The datapath of Open vSwitch: system (kernel) or netdev (userspace)"),
+            OptionOverride::new_help_text_override("stp", "Run the spanning tree protocol on the bridge"),
+            OptionOverride::new_help_text_override("vlan-filtering", "Turn on VLAN filtering on the bridge"),
+            OptionOverride::new_help_text_override("datapath", "The datapath of Open vSwitch: system (kernel) or netdev (userspace)"),
         ];
 }
 
@@ -68,15 +68,15 @@ impl CliToComposeOptionRenames for NetworkAddOptions {
         "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
     #[rustfmt::skip]
     const OVERRIDES: &[OptionOverride] = &[
-            OptionOverride::new_help("carried-by", "The path of a tenant's VLAN between hosts: fabric or trunk"),
-            OptionOverride::new_help("subnet", "A subnet of the network; may be a list"),
-            OptionOverride::new_help("gateway", "The router of a subnet; may be a list"),
-            OptionOverride::new_help("range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
-            OptionOverride::new_help("exclude", "Addresses that `auto` never assigns, FIRST-LAST or one; may be a list"),
-            OptionOverride::new_help("parent", "A network card, in whose LAN the containers get a macvlan"),
+            OptionOverride::new_help_text_override("carried-by", "The path of a tenant's VLAN between hosts: fabric or trunk"),
+            OptionOverride::new_help_text_override("subnet", "A subnet of the network; may be a list"),
+            OptionOverride::new_help_text_override("gateway", "The router of a subnet; may be a list"),
+            OptionOverride::new_help_text_override("range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
+            OptionOverride::new_help_text_override("exclude", "Addresses that `auto` never assigns, FIRST-LAST or one; may be a list"),
+            OptionOverride::new_help_text_override("parent", "A network card, in whose LAN the containers get a macvlan"),
             OptionOverride::renamed("mtu", "network-mtu", "The MTU of the network's containers in bytes"),
-            OptionOverride::new_help("dns", "A DNS server of the network's containers; may be a list"),
-            OptionOverride::new_help("port-security", "Let the network's containers send only from their own MAC and IP addresses"),
+            OptionOverride::new_help_text_override("dns", "A DNS server of the network's containers; may be a list"),
+            OptionOverride::new_help_text_override("port-security", "Let the network's containers send only from their own MAC and IP addresses"),
         ];
 }
 
@@ -87,7 +87,7 @@ impl CliToComposeOptionRenames for TunnelLinkOptions {
     #[rustfmt::skip]
     const OVERRIDES: &[OptionOverride] = &[
             OptionOverride::renamed("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
-            OptionOverride::new_help("route", "A subnet behind the other host of a gre tunnel; may be a list"),
+            OptionOverride::new_help_text_override("route", "A subnet behind the other host of a gre tunnel; may be a list"),
         ];
 }
 

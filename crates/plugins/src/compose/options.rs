@@ -156,17 +156,17 @@ impl ProviderOptions {
     fn to_name_value_pairs(&self) -> Result<Vec<String>> {
         let vlan = format_name_value_pairs("vlan", self.vlan);
         let addresses = format_name_value_pairs("address", &self.address);
-        let bridge = require_name_and_join_pairs(
+        let bridge = prepend_required_name_to_options(
             "bridge",
             self.bridge.as_ref(),
             &self.bridge_args.option_pairs,
         )?;
-        let network = require_name_and_join_pairs(
+        let network = prepend_required_name_to_options(
             "network",
             self.network.as_ref(),
             &self.network_args.option_pairs,
         )?;
-        let tunnel = require_name_and_join_pairs(
+        let tunnel = prepend_required_name_to_options(
             "tunnel",
             self.tunnel.as_ref(),
             &self.tunnel_option_pairs(),
@@ -197,7 +197,7 @@ impl ProviderOptions {
 
 /// Returns `resource=name` followed by the resource's `option_pairs`. Fails if there are options
 /// but no name.
-fn require_name_and_join_pairs(
+fn prepend_required_name_to_options(
     resource: &str,
     name: Option<impl std::fmt::Display>,
     option_pairs: &[String],

@@ -11,12 +11,15 @@ use netpipe_registry::query::AttachmentFilter;
 /// Skips the containers of other projects, and only warns of a failure. This asks the engine, so the caller
 /// must hold no lock.
 pub fn free_attachments_of_deleted_containers(ctx: &Context, service: &ComposeServiceRecord) {
-    if let Err(error) = try_free_attachments(ctx, service) {
+    if let Err(error) = free_deleted_containers_attachments(ctx, service) {
         ctx.warn(format!("cannot release the attachments of removed containers: {error}"));
     }
 }
 
-fn try_free_attachments(ctx: &Context, service: &ComposeServiceRecord) -> Result<()> {
+fn free_deleted_containers_attachments(
+    ctx: &Context,
+    service: &ComposeServiceRecord,
+) -> Result<()> {
     let registry = ctx.registry()?;
     let mut attachments = Vec::new();
     if let Some(claim) = &service.bridge {

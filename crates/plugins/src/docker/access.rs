@@ -33,15 +33,15 @@ const DENY_ALL_ACCESS_LISTS: AccessLists =
 
 /// Returns the lists that block a link as far as its network can. Without a port in the router, the
 /// link takes no inbound list, and an outbound one only under the conditions for an image's.
-fn build_blocking_lists(record: &AttachmentRecord, network: &NetworkSpec) -> AccessLists {
-    if !network.is_tenant_segment() {
+fn build_deny_all_access_lists(record: &AttachmentRecord, network: &NetworkSpec) -> AccessLists {
+    if !network.is_tenant_layer2_network() {
         return DENY_ALL_ACCESS_LISTS;
     }
     let lists = AccessLists {
         inbound: None,
         outbound: Some(AccessList { only_narrows: true, ..AccessList::NONE }),
     };
-    record.applicable_lists(lists, Some(network))
+    record.filter_enforceable_access_lists(lists, Some(network))
 }
 
 /// Returns the network of the container's link, or `None` if the link can have no list of its own.
@@ -50,8 +50,9 @@ fn network_if_lists_enforceable(
     record: &AttachmentRecord,
 ) -> Result<Option<NetworkSpec>> {
     let network = records::managed_network_of_attachment(ctx, record)?;
-    Ok(network
-        .filter(|spec| spec.tenant.is_some() && !build_blocking_lists(record, spec).is_empty()))
+    Ok(network.filter(|spec| {
+        spec.tenant.is_some() && !build_deny_all_access_lists(record, spec).is_empty()
+    }))
 }
 
 /// Records the access lists and DNS names of the container whose network namespace is at the path
@@ -80,7 +81,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
 
     // Before Docker 28, the container's process and namespace do not exist yet at `Join`.
     let Some(netns) = netns else {
-        join.restrict_link_without_netns()?;
+        join.restrict_link_before_netns_exists()?;
         return Ok(None);
     };
     let Some(starting) = join.identify_container_or_block_link(&netns)? else {
@@ -95,7 +96,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     let parsed_labels = starting.container.labels.parse();
     let lists = parsed_labels.lists?;
 
-    netpipe_attach::name_claims::claim_names_at_join(ctx, record, &starting, || {
+    netpipe_attach::name_claims::claim_dns_names_at_docker_join(ctx, record, &starting, || {
         join.collect_dns_names(&starting)
     })?;
 
@@ -122,14 +123,16 @@ pub(super) fn apply_acls_and_dns_names_at_join(
 
 /// Applies the link's access lists to the other interfaces in the namespace at `sandbox`. Does
 /// nothing if that does not exist yet, as before Docker 28.
-pub(super) fn guard_other_interfaces(
+pub(super) fn apply_access_lists_to_sandbox_interfaces(
     ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &Path,
 ) -> Result<()> {
     match Netns::open(sandbox) {
-        Ok(netns) => container_guard::sync_guard(ctx, &[(record, network)], &netns),
+        Ok(netns) => {
+            container_guard::sync_container_filter_table(ctx, &[(record, network)], &netns)
+        }
         Err(_) => Ok(()),
     }
 }
@@ -166,7 +169,7 @@ impl JoinCall<'_> {
         Ok(None)
     }
 
-    fn restrict_link_without_netns(&self) -> Result<()> {
+    fn restrict_link_before_netns_exists(&self) -> Result<()> {
         if !self.can_enforce_lists {
             return Ok(());
         }
@@ -198,7 +201,7 @@ impl JoinCall<'_> {
             container_lists.push(lists.unwrap_or(DENY_ALL_ACCESS_LISTS));
         }
 
-        let combined = AccessLists::provisional_for_starting(&container_lists);
+        let combined = AccessLists::provisional_lists_for_starting_container(&container_lists);
         if combined.is_empty() {
             return Ok(());
         }
@@ -224,8 +227,8 @@ impl JoinCall<'_> {
     /// Does nothing if Docker's API shows that no container has access lists, or that Docker is
     /// older than 28.
     fn block_unidentified_container(&self, cause: &Error) -> Result<()> {
-        let is_known_to_need_no_lists =
-            self.api_responds && matches!(may_container_have_lists(self.ctx), Ok(false));
+        let is_known_to_need_no_lists = self.api_responds
+            && matches!(has_access_lists_on_docker_28_or_later(self.ctx), Ok(false));
         if is_known_to_need_no_lists {
             return Ok(());
         }
@@ -235,7 +238,7 @@ impl JoinCall<'_> {
                  reports the start: {cause}"
     ));
         let network = network_if_lists_enforceable(self.ctx, self.record)?.unwrap_or_default();
-        self.set_access_lists(build_blocking_lists(self.record, &network))
+        self.set_access_lists(build_deny_all_access_lists(self.record, &network))
     }
 
     fn set_access_lists(&self, lists: AccessLists) -> Result<()> {
@@ -357,7 +360,7 @@ fn query_old_docker_data_root(ctx: &Context) -> Result<Option<PathBuf>> {
 }
 
 /// Returns whether any container has access lists, and Docker is version 28 or later.
-fn may_container_have_lists(ctx: &Context) -> Result<bool> {
+fn has_access_lists_on_docker_28_or_later(ctx: &Context) -> Result<bool> {
     let mut engine = ctx.connect_engine()?;
     let containers = engine.list_containers(&[], &ctx.interrupt)?;
     let has_lists = containers.iter().any(|container| container.labels.has_access_lists());
@@ -376,7 +379,8 @@ pub(super) fn apply_access_lists_after_start(
     // `Join` records DNS names only for a container that it has identified.
     let was_identified = !record.awaits_engine_move() || record.dns.is_some();
     // A container that runs a Compose `pre_start` hook takes the labels of its service's container.
-    let hook_service_lookup = container.labels.find_hook_service_container(&container.volumes_from);
+    let hook_service_lookup =
+        container.labels.find_service_container_of_compose_hook(&container.volumes_from);
     let may_be_compose_hook = !matches!(hook_service_lookup, Ok(None));
     let may_have_lists = container.labels.has_access_lists() || may_be_compose_hook;
     // A container without lists of its own still needs an update if `Join` has given its link
@@ -406,15 +410,15 @@ pub(super) fn apply_access_lists_after_start(
     let lists = lists.unwrap_or_else(|error| {
         let message = format_error_line(&error);
         ctx.warn(format!("all connections to and from container `{name}` are blocked: {message}"));
-        build_blocking_lists(record, &network)
+        build_deny_all_access_lists(record, &network)
     });
     // A refused inbound list must not take the outbound one with it. The agent reports the label.
     let lists = AccessLists {
-        inbound: lists.inbound.filter(|_| !network.is_tenant_segment()),
+        inbound: lists.inbound.filter(|_| !network.is_tenant_layer2_network()),
         outbound: lists.outbound,
     };
 
-    let was_open = was_open_where_lists_restrict(record, &network, &lists);
+    let was_open = was_link_open_in_restricted_direction(record, &network, &lists);
 
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
         updated.compose = compose_identity;
@@ -422,7 +426,7 @@ pub(super) fn apply_access_lists_after_start(
     // The container has been running without its lists for a moment. The warning tells the user how
     // to make the network block new containers by default.
     if was_open && let Some(network_name) = &record.network {
-        let remedy = if network.is_tenant_segment() {
+        let remedy = if network.is_tenant_layer2_network() {
             "give the list to the network".to_owned()
         } else {
             let add = command!("netpipe network add", network_name, "--in none --out none");
@@ -437,7 +441,7 @@ pub(super) fn apply_access_lists_after_start(
 }
 
 /// Returns whether the link has been open until now in a direction that `new_lists` restrict.
-fn was_open_where_lists_restrict(
+fn was_link_open_in_restricted_direction(
     record: &AttachmentRecord,
     network: &NetworkSpec,
     new_lists: &AccessLists,

@@ -26,17 +26,17 @@ use serde_json::{Value, json};
 
 use super::address_owner::{self, ContainerIpReservation};
 use super::pool::DockerPool;
-use super::requesting_container::{RequestingContainer, build_holder_for_request};
+use super::requesting_container::{RequestingContainer, identify_reservation_owner_for_request};
 use super::tenant::pending;
 use super::{DockerCleanupTask, DockerDriver, parse_ip};
-use free::FreeAddressChoice;
+use free::FreeAddressConstraints;
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::runc_init;
 use netpipe_context::Context;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_spec::NetworkSpec;
-use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses};
+use netpipe_tenants::ipam::{self, container_addresses, ip_with_prefix_len_of_its_subnet};
 use retained::{
     ReusableReservation, find_ip_retained_for_container, may_have_lost_ip_to_concurrent_start,
     probe_retained_ip_and_free_if_taken, take_ip_of_remote_stopped_container,
@@ -95,7 +95,7 @@ pub fn handle_request_address(
             name: request.option(ENDPOINT_NAME_OPTION),
             mac: mac_text.and_then(|text| text.parse().ok()),
         };
-        handle_container_request(driver, ctx, &pool, &requester, is_retry)?
+        allocate_and_remember_container_ip(driver, ctx, &pool, &requester, is_retry)?
     };
     Ok(json!({ "Address": address, "Data": {} }))
 }
@@ -114,7 +114,7 @@ fn allocate_gateway(
     // placeholder address, which is not recorded as the network's gateway.
     if ip.is_none()
         && let Some(placeholder) =
-            driver.placeholder_gateways.allocate_for_subnet(pool.subnet, Instant::now())
+            driver.placeholder_gateways.allocate_placeholder_gateway(pool.subnet, Instant::now())
     {
         return Ok(placeholder);
     }
@@ -122,7 +122,7 @@ fn allocate_gateway(
 }
 
 /// Allocates a container's address, and remembers it for `record_address_owners`.
-fn handle_container_request(
+fn allocate_and_remember_container_ip(
     driver: &DockerDriver,
     ctx: &Context,
     pool: &DockerPool,
@@ -131,7 +131,7 @@ fn handle_container_request(
 ) -> Result<IpNetwork> {
     // After a reboot, addresses of the previous boot may still be marked as in use. First mark them
     // as merely kept for their containers' next start.
-    driver.boot.prepare_address_request(ctx, requester.mac)?;
+    driver.boot.retain_old_ips_before_address_request(ctx, requester.mac)?;
     // A tenant's network may not exist yet when its first container starts, and is then created.
     let may_create_network = true;
     let pool = pending::resolve_or_create_pool_network(ctx, pool, may_create_network)?;
@@ -152,7 +152,7 @@ fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Re
     let is_gateway = false;
     pool.exclude_address(ctx, ip, is_gateway)?;
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
-    address_with_subnet_prefix(&spec, &pool.network, ip)
+    ip_with_prefix_len_of_its_subnet(&spec, &pool.network, ip)
 }
 
 /// Allocates a container's address. The sources are tried in this order:
@@ -173,14 +173,18 @@ fn allocate_container_address(
     // Reservations change by compare-and-swap (CAS), so an attempt that loses a race starts over.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
-        let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
+        let new_holder =
+            identify_reservation_owner_for_request(driver, ctx, pool, &reservations, requester);
 
-        let earlier_attempt =
-            if is_retry { find_earlier_attempt(ctx, &reservations, requester) } else { None };
+        let earlier_attempt = if is_retry {
+            find_reservation_of_earlier_attempt(ctx, &reservations, requester)
+        } else {
+            None
+        };
         let reusable = earlier_attempt
             .or_else(|| find_ip_retained_for_container(&reservations, &new_holder, requester));
         let Some(reusable) = reusable else {
-            return allocate_other_address(
+            return allocate_ip_without_local_reservation(
                 driver,
                 ctx,
                 pool,
@@ -198,14 +202,14 @@ fn allocate_container_address(
         if reservation.transfer_to_owner(ctx, &reusable.new_holder)?
             && probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, reusable.new_holder)?
         {
-            return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
+            return ip_with_prefix_len_of_its_subnet(&spec, &pool.network, reservation.ip);
         }
     }
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
 }
 
 /// Allocates an address for a container that has no reservation on this host.
-fn allocate_other_address(
+fn allocate_ip_without_local_reservation(
     driver: &DockerDriver,
     ctx: &Context,
     pool: &DockerPool,
@@ -216,11 +220,11 @@ fn allocate_other_address(
 ) -> Result<IpNetwork> {
     // The user may have stopped the container on another host of the fabric, and be starting it
     // here. The address is then retained for the container on that other host.
-    let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
+    let spans_hosts = ctx.local_fabric_overlay_config().is_some() && spec.tenant.is_some();
     if spans_hosts
         && let Some(ip) = take_ip_of_remote_stopped_container(ctx, pool, requested_ip, new_holder)?
     {
-        return address_with_subnet_prefix(&spec, &pool.network, ip);
+        return ip_with_prefix_len_of_its_subnet(&spec, &pool.network, ip);
     }
 
     match requested_ip {
@@ -233,7 +237,7 @@ fn allocate_other_address(
 
 /// Finds the reservation that an earlier attempt at the same request made. The container that is
 /// recorded in it stays the same.
-fn find_earlier_attempt<'a>(
+fn find_reservation_of_earlier_attempt<'a>(
     ctx: &Context,
     reservations: &'a [ContainerIpReservation],
     requester: &RequestingContainer<'_>,
@@ -283,7 +287,7 @@ fn reserve_requested_ip(
 ) -> Result<IpNetwork> {
     let note = new_holder.to_note(&ctx.host);
     let link = find_bridge_of_network_containing_ip(ctx, &pool.network, spec, ip)?;
-    container_addresses::ContainerAddressRequest::new_on_link(
+    container_addresses::ContainerAddressRequest::new_address_request_on_link(
         ctx,
         &pool.network,
         spec,
@@ -291,7 +295,7 @@ fn reserve_requested_ip(
         link.as_ref(),
     )?
     .reserve_addresses(&[ip])?;
-    address_with_subnet_prefix(spec, &pool.network, ip)
+    ip_with_prefix_len_of_its_subnet(spec, &pool.network, ip)
 }
 
 /// Reserves a free address of the pool. If there is none, or in some cases while the store is
@@ -304,7 +308,7 @@ fn reserve_free_or_stopped_container_ip(
     reservations: &[ContainerIpReservation],
     new_holder: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
-    let choice = FreeAddressChoice::new(ctx, pool, spec)?;
+    let choice = FreeAddressConstraints::new(ctx, pool, spec)?;
     let spec = &choice.spec;
     let note = new_holder.to_note(&ctx.host);
     let request = choice.build_request(ctx, &note)?;
@@ -325,7 +329,7 @@ fn reserve_free_or_stopped_container_ip(
     if may_fall_back
         && let Some(ip) = take_ip_of_stopped_container(ctx, spec, reservations, new_holder)?
     {
-        return address_with_subnet_prefix(spec, &pool.network, ip);
+        return ip_with_prefix_len_of_its_subnet(spec, &pool.network, ip);
     }
     Err(error)
 }
@@ -336,7 +340,7 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
     let ip = parse_ip(&request.address)?.ok_or_else(|| Error::usage("no address is specified"))?;
     let pool: DockerPool = request.pool.parse()?;
 
-    let released = driver.run_with_store_or_copy(|ctx| {
+    let released = driver.run_with_store_or_offline_copy(|ctx| {
         let may_create_network = false;
         let pool = match pending::resolve_or_create_pool_network(ctx, &pool, may_create_network) {
             // The pool's network was deleted, or never had a container.

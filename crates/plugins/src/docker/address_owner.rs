@@ -58,7 +58,7 @@ impl ContainerIpReservation {
     pub(super) fn free(&self, ctx: &Context) -> Result<()> {
         let registry = ctx.registry()?;
         let note = self.holder.to_note(&ctx.host);
-        registry.free_reservation_with_note(&self.network, self.ip, &note).map(drop)
+        registry.free_unused_reservation_if_note_matches(&self.network, self.ip, &note).map(drop)
     }
 
     fn is_used_by_any_container(&self, containers: &[ListedContainer]) -> bool {
@@ -77,7 +77,10 @@ impl ContainerIpReservation {
     ///
     /// Returns `None` if there is no such container, or if the address is in use or was fixed with
     /// `--ip`.
-    fn find_successor_id<'a>(&self, docker_containers: &'a [ListedContainer]) -> Option<&'a str> {
+    fn find_container_id_inheriting_address<'a>(
+        &self,
+        docker_containers: &'a [ListedContainer],
+    ) -> Option<&'a str> {
         if self.holder.in_use || self.holder.fixed {
             return None;
         }
@@ -91,7 +94,7 @@ impl ContainerIpReservation {
 
     /// Returns why the reservation is out of date, given Docker's containers and the short IDs of
     /// those that are starting. Returns `None` if it needs no change.
-    fn find_staleness(
+    fn find_why_reservation_is_stale(
         &self,
         docker_containers: &[ListedContainer],
         starting_ids: &[String],
@@ -126,7 +129,7 @@ fn list_reservations_in_networks(
     ctx: &Context,
     networks: &[NetworkName],
 ) -> Result<Vec<ContainerIpReservation>> {
-    ctx.records.with_allocated_addresses(|addresses| {
+    ctx.records.read_used_ips_via_callback(|addresses| {
         let mut reservations = Vec::new();
         for name in networks {
             for (ip, note) in addresses.own_reservations(name) {
@@ -338,11 +341,13 @@ pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let docker_containers = list_possible_users(ctx, &reservations)?;
+    let docker_containers = list_containers_that_may_use_addresses(ctx, &reservations)?;
 
     let mut freed = Vec::new();
     for reservation in reservations {
-        if let Some(successor_id) = reservation.find_successor_id(&docker_containers) {
+        if let Some(successor_id) =
+            reservation.find_container_id_inheriting_address(&docker_containers)
+        {
             let mut successor = reservation.holder.clone();
             successor.id = successor_id.into();
             reservation.transfer_to_owner(ctx, &successor)?;
@@ -362,7 +367,7 @@ pub fn free_or_pass_to_successor(
 
 /// Lists the containers that may use or inherit the reserved addresses. If any of the addresses is
 /// in use, lists all containers. Otherwise lists only those named like the owner of a reservation.
-fn list_possible_users(
+fn list_containers_that_may_use_addresses(
     ctx: &Context,
     reservations: &[ContainerIpReservation],
 ) -> Result<Vec<ListedContainer>> {
@@ -409,7 +414,9 @@ pub fn free_or_retain_unused_addresses(
     starting_ids.extend(runc_init::list_starting_container_ids());
 
     for reservation in reservations {
-        let Some(staleness) = reservation.find_staleness(&docker_containers, &starting_ids) else {
+        let Some(staleness) =
+            reservation.find_why_reservation_is_stale(&docker_containers, &starting_ids)
+        else {
             continue;
         };
         let is_due = previously_unused.contains(&reservation)

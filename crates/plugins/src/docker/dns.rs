@@ -33,7 +33,7 @@ use netpipe_sys::netns::Netns;
 ///
 /// Docker keeps the container locked meanwhile, so it cannot be inspected, and is identified by its
 /// process instead. If that fails, `refresh_container_nameserver` does the setup a moment later.
-pub fn set_up_after_join(
+pub fn set_up_container_dns_after_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
@@ -75,7 +75,7 @@ pub fn set_up_after_join(
     else {
         // The container does not use netpipe's DNS server, or could not be identified. So only tell
         // the server about the endpoint, without waiting for a reply.
-        agent::connect_and_write_dns_request(&ctx.state_dir, &request);
+        agent::send_dns_control_request_no_wait(&ctx.state_dir, &request);
         return Ok(());
     };
 
@@ -87,7 +87,7 @@ pub fn set_up_after_join(
     // netpipe's server runs, but cannot answer at Docker's address in this container. Docker's
     // server has to keep working, and `resolv.conf` is the only way left.
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
-    list_netpipe_in_resolv_conf(ctx, record, &container_using_netpipe_dns, &netns)
+    put_netpipe_first_in_resolv_conf(ctx, record, &container_using_netpipe_dns, &netns)
 }
 
 pub(super) fn collect_container_names_and_servers(
@@ -166,7 +166,7 @@ fn initial_dns_settings(container: &Container) -> ContainerDnsSettings {
 
 /// Lists netpipe's server first in a starting container's resolv.conf, if netpipe provides the
 /// network's gateway and the user chose no DNS servers.
-fn list_netpipe_in_resolv_conf(
+fn put_netpipe_first_in_resolv_conf(
     ctx: &Context,
     record: &AttachmentRecord,
     container: &Container,
@@ -212,7 +212,8 @@ fn start_dns_or_block_docker_dns(
     netns_cookie: u64,
     sandbox: &Path,
 ) -> DnsTakeover {
-    let answers_inside: Option<bool> = agent::call_dns_server_with_retries(&ctx.state_dir, request);
+    let answers_inside: Option<bool> =
+        agent::call_dns_control_socket_with_retries(&ctx.state_dir, request);
     match answers_inside {
         Some(true) => DnsTakeover::Done,
         Some(false) => DnsTakeover::Impossible,

@@ -56,7 +56,11 @@ impl PlaceholderGateways {
     ///
     /// `None` means that no such network is being created, so the caller has to reserve a real
     /// gateway.
-    pub fn allocate_for_subnet(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
+    pub fn allocate_placeholder_gateway(
+        &self,
+        subnet: IpNetwork,
+        now: Instant,
+    ) -> Option<IpNetwork> {
         let mut guard = lock_ignoring_poison(&self.creation);
         let creation = guard.as_mut()?;
         if now >= creation.began + NETWORK_CREATION_TIMEOUT {
@@ -382,22 +386,23 @@ mod tests {
 
         // Placeholders are available only until the timeout.
         assert_eq!(
-            placeholder_gateways.allocate_for_subnet(subnet, now + NETWORK_CREATION_TIMEOUT),
+            placeholder_gateways
+                .allocate_placeholder_gateway(subnet, now + NETWORK_CREATION_TIMEOUT),
             None
         );
-        assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), Some(first));
+        assert_eq!(placeholder_gateways.allocate_placeholder_gateway(subnet, now), Some(first));
 
         // Releasing another subnet changes nothing. Creating the network ends the tracking.
         placeholder_gateways.clear_for_released_subnet(other);
         let mut gateways = vec![first, other];
         placeholder_gateways.remove_from_gateway_list(&mut gateways);
         assert_eq!(gateways, [other]);
-        assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), None);
+        assert_eq!(placeholder_gateways.allocate_placeholder_gateway(subnet, now), None);
 
         // Releasing the placeholder's own subnet ends the tracking too.
         placeholder_gateways.reset(Some(now));
-        assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), Some(first));
+        assert_eq!(placeholder_gateways.allocate_placeholder_gateway(subnet, now), Some(first));
         placeholder_gateways.clear_for_released_subnet(subnet);
-        assert_eq!(placeholder_gateways.allocate_for_subnet(other, now), None);
+        assert_eq!(placeholder_gateways.allocate_placeholder_gateway(other, now), None);
     }
 }

@@ -10,9 +10,12 @@ use netpipe_tenants::driver_bridges;
 const DISABLE_FIELD: &str = "DisableGatewayService";
 
 /// Writes the bridge's rules if the `response` to `Join` leads there, or else turns the bridge down.
-pub(super) fn prepare_for_join(ctx: &Context, response: &mut Value) -> Result<()> {
+pub(super) fn isolate_or_decline_docker_gwbridge(
+    ctx: &Context,
+    response: &mut Value,
+) -> Result<()> {
     let leads_to_bridge = response["Gateway"].is_null() && response[DISABLE_FIELD] != true;
-    if leads_to_bridge && !driver_bridges::prepare_gateway_bridge(ctx)? {
+    if leads_to_bridge && !driver_bridges::install_gwbridge_rules_before_connect(ctx)? {
         ctx.warn(
             "the container gets no outbound access or published ports, because a kernel without \
              nftables cannot keep it from the host; see `netpipe doctor`"
@@ -25,7 +28,7 @@ pub(super) fn prepare_for_join(ctx: &Context, response: &mut Value) -> Result<()
 
 /// Runs at `EndpointOperInfo`, the only call between the port's creation and the container's start.
 pub(super) fn isolate_new_ports_or_warn(ctx: &Context) {
-    if let Err(error) = driver_bridges::isolate_new_gateway_ports(ctx) {
+    if let Err(error) = driver_bridges::isolate_new_docker_gwbridge_ports(ctx) {
         ctx.warn(format!("{error}; run `netpipe check --repair`"));
     }
 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use super::records;
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, links};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_plan::Step;
@@ -76,7 +76,11 @@ pub(super) fn delete_requested_name_symlink(ctx: &Context, endpoint: &str) {
 /// serves as the target's name.
 pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
     let sandbox: Target = sandbox.parse()?;
-    ResolvedTarget::from_sandbox(&sandbox, &sandbox, &ContainerWaitOptions::default())
+    ResolvedTarget::from_engine_netns_path_or_pid(
+        &sandbox,
+        &sandbox,
+        &ContainerWaitOptions::default(),
+    )
 }
 
 /// Returns the temporary name prefix for a link that netpipe will rename.
@@ -94,7 +98,7 @@ fn temporary_name_prefix(endpoint: &str) -> String {
 ///
 /// If a rename will be needed, this checks now that it is possible, because a later error could not
 /// stop the container's start.
-pub(super) fn choose_prefix_and_save_rename(
+pub(super) fn choose_ifname_prefix_and_save_rename(
     ctx: &Context,
     endpoint: &str,
     sandbox: &str,
@@ -116,7 +120,7 @@ pub(super) fn choose_prefix_and_save_rename(
         );
     }
 
-    if let Some(prefix) = docker_prefix_yielding_name(name.as_str(), existing_links) {
+    if let Some(prefix) = find_ifname_prefix_docker_expands_to(name.as_str(), existing_links) {
         return Ok(Some(prefix.into()));
     }
 
@@ -134,7 +138,10 @@ pub(super) fn choose_prefix_and_save_rename(
 /// links, or `None` if there is no such prefix.
 ///
 /// The prefix is all but the last digit, so `eth10` is `eth1` with the number 0.
-fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Option<&'n str> {
+fn find_ifname_prefix_docker_expands_to<'n>(
+    name: &'n str,
+    existing_links: &[Link],
+) -> Option<&'n str> {
     let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
     // Docker does not count a link that netpipe has renamed. Such a link has its temporary name as
     // an alternative name.
@@ -168,12 +175,12 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
     }
 
     let rename = Step::Rename { name, before: temporary_name };
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&[rename]))
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&[rename]))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Link, can_rename_up_links, docker_prefix_yielding_name};
+    use super::{Link, can_rename_up_links, find_ifname_prefix_docker_expands_to};
 
     #[test]
     fn docker_counts_only_the_links_that_it_has_named() {
@@ -184,11 +191,11 @@ mod tests {
         };
         let existing = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];
 
-        assert_eq!(docker_prefix_yielding_name("lan0", &existing), Some("lan"));
-        assert_eq!(docker_prefix_yielding_name("eth10", &existing), Some("eth1"));
-        assert_eq!(docker_prefix_yielding_name("eth1", &existing[..1]), Some("eth"));
+        assert_eq!(find_ifname_prefix_docker_expands_to("lan0", &existing), Some("lan"));
+        assert_eq!(find_ifname_prefix_docker_expands_to("eth10", &existing), Some("eth1"));
+        assert_eq!(find_ifname_prefix_docker_expands_to("eth1", &existing[..1]), Some("eth"));
         for name in ["eth2", "lan1", "wan"] {
-            assert_eq!(docker_prefix_yielding_name(name, &existing), None, "{name}");
+            assert_eq!(find_ifname_prefix_docker_expands_to(name, &existing), None, "{name}");
         }
     }
 

@@ -98,7 +98,11 @@ fn await_sandbox_and_set_up(
     };
 
     let attachments = links.iter().map(|link| (&link.record, link.network.as_ref()));
-    let _ = container_guard::sync_guard(&ctx, &Vec::from_iter(attachments), &sandbox.netns);
+    let _ = container_guard::sync_container_filter_table(
+        &ctx,
+        &Vec::from_iter(attachments),
+        &sandbox.netns,
+    );
 
     if !FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active() {
         return;
@@ -117,7 +121,7 @@ fn await_sandbox_and_set_up(
     let dns_blocks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     dns_blocks.block_docker_dns(cookie, sandbox.path.as_ref());
     driver.sandboxes.write_netns_path(&request.endpoint, &sandbox.path);
-    if dns::set_up_after_join(driver, &ctx, record, sandbox.path.as_ref()).is_err() {
+    if dns::set_up_container_dns_after_join(driver, &ctx, record, sandbox.path.as_ref()).is_err() {
         dns_blocks.unblock_docker_dns(cookie);
     }
 
@@ -128,7 +132,7 @@ fn await_sandbox_and_set_up(
 /// Waits until Docker has mounted the namespace at `sandbox_key`. Returns `None` on a timeout.
 fn wait_for_sandbox(driver: &DockerDriver, sandbox_key: &str) -> Option<Sandbox> {
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
-    mounts::watch_mounts_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
+    mounts::retry_on_mount_changes_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
         let path = find_accessible_netns_path(driver, sandbox_key);
         let netns = Netns::open(path.as_ref()).ok()?;
         Some(Sandbox { path, netns })
@@ -136,8 +140,8 @@ fn wait_for_sandbox(driver: &DockerDriver, sandbox_key: &str) -> Option<Sandbox>
 }
 
 fn remove_state_file_if_endpoint_is_gone(driver: &DockerDriver, endpoint: &str) {
-    let attachment =
-        driver.run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, endpoint));
+    let attachment = driver
+        .run_with_store_or_offline_copy(|ctx| records::find_endpoint_attachment(ctx, endpoint));
     if matches!(attachment, Ok(None)) {
         driver.sandboxes.remove(endpoint);
     }

@@ -52,7 +52,7 @@ pub struct NameConflict {
 impl NameConflict {
     /// Returns the problem for `status`. A network without a tenant or NAT has none, because Docker's
     /// namesake often is the user's own way onto the same link.
-    pub fn into_lasting_problem(self) -> Option<UnrepairedProblemReport> {
+    pub fn into_report_if_managed_network(self) -> Option<UnrepairedProblemReport> {
         self.is_managed.then_some(self.report)
     }
 }
@@ -136,7 +136,7 @@ fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static st
 }
 
 fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
-    record.is_mirrored_to_engines().then_some(record.spec)
+    record.should_mirror_to_docker_and_podman().then_some(record.spec)
 }
 
 /// Returns whether a Docker network is netpipe's mirror of one of its own networks.
@@ -179,7 +179,7 @@ pub fn list_out_of_sync_network_names(
     let registry = ctx.registry()?;
     // Collect the networks that should have a mirror. Records that cannot be read are skipped.
     let mut specs_needing_mirror: BTreeMap<_, _> = registry
-        .network_record_results()?
+        .list_networks_with_decode_errors()?
         .into_iter()
         .filter_map(|(name, record)| Some((name, spec_if_needs_mirror(record.ok()?)?)))
         .collect();
@@ -208,7 +208,7 @@ fn is_up_to_date(
     mirror: &ListedNetwork,
     desired: Option<&NetworkSpec>,
 ) -> Result<bool> {
-    if !desired.is_some_and(|spec| has_fixed_settings_of(mirror, spec)) {
+    if !desired.is_some_and(|spec| immutable_settings_match_network(mirror, spec)) {
         return Ok(false);
     }
     match super::records::load_network_record(ctx, &mirror.id) {
@@ -218,7 +218,7 @@ fn is_up_to_date(
 }
 
 /// Returns whether the settings that Docker cannot change fit the network.
-fn has_fixed_settings_of(mirror: &ListedNetwork, spec: &NetworkSpec) -> bool {
+fn immutable_settings_match_network(mirror: &ListedNetwork, spec: &NetworkSpec) -> bool {
     if mirror.has_unmanaged_mirror_option {
         // This mirror follows the gateway, and so stays if its network gains a tenant or NAT.
         return !spec.internal
@@ -271,7 +271,7 @@ fn create_mirror_if_name_is_free(
     namesakes: &[ListedNetwork],
 ) -> Result<Option<NameConflict>> {
     let conflict =
-        || NameConflict { report: report_name_conflict(name), is_managed: spec.is_managed() };
+        || NameConflict { report: build_name_conflict_report(name), is_managed: spec.is_managed() };
     if let Some(namesake) = namesakes.first() {
         // The user may have created a Docker network for this very netpipe network, and that does
         // the mirror's job.
@@ -285,7 +285,10 @@ fn create_mirror_if_name_is_free(
     }
     // A plain network may serve only `attach`, so a Docker that cannot have it is no problem.
     let lacks_ipv4 = spec.subnets.iter().all(|subnet| subnet.is_ipv6());
-    if !spec.is_managed() && lacks_ipv4 && engine.requires_ipv4(&ctx.interrupt)? {
+    if !spec.is_managed()
+        && lacks_ipv4
+        && engine.is_too_old_for_ipv6_only_networks(&ctx.interrupt)?
+    {
         return Ok(None);
     }
 
@@ -318,7 +321,7 @@ fn create_mirror(
     Err(error.with_prefix(&format!("cannot create the Docker network `{name}`")))
 }
 
-fn report_name_conflict(name: &NetworkName) -> UnrepairedProblemReport {
+fn build_name_conflict_report(name: &NetworkName) -> UnrepairedProblemReport {
     let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
     UnrepairedProblemReport::new("network", name, detail, &format_name_conflict_hint(name))
 }
@@ -369,8 +372,8 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
     }
 
     let record = ctx.registry()?.network_record(&name)?;
-    let needs_mirror = record.is_some_and(|record| record.is_mirrored_to_engines());
-    if !needs_mirror || !engine.is_pruning(&ctx.interrupt)? {
+    let needs_mirror = record.is_some_and(|record| record.should_mirror_to_docker_and_podman());
+    if !needs_mirror || !engine.is_docker_prune_running(&ctx.interrupt)? {
         return Ok(());
     }
 
@@ -391,7 +394,7 @@ pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
 ///
 /// Returns the lock of `lock_to_suspend_mirroring`, which keeps the agent from recreating them
 /// meanwhile. Returns `None` if no agent is serving as Docker's plugin.
-pub fn suspend_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
+pub fn suspend_mirroring_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
     let Some(status) =
         agent::query_status(&ctx.state_dir).ok().filter(|status| status.docker_plugin)
     else {

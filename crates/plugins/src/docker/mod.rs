@@ -2,9 +2,9 @@
 //! to its handler; start at `DockerDriver::handle_request`.
 //!
 //! A shared store may be out of reach, so a handler runs through one of these wrappers:
-//! - `run_with_store_or_copy`, for calls about a container, which should start anyway. It falls
+//! - `run_with_store_or_offline_copy`, for calls about a container, which should start anyway. It falls
 //!   back on this host's local copy of the records (the access mode `RESTORE`).
-//! - `run_tracking_retries` does the same, for calls that reserve or create something, and so must
+//! - `run_passing_is_retry_flag` does the same, for calls that reserve or create something, and so must
 //!   know of an earlier attempt.
 //! - `run_with_store`, for creating a network, which has to fail instead (the mode `Claim`).
 //! - `clean_up_or_queue_retry`, for removals. Docker never repeats one that has failed, so the
@@ -136,7 +136,7 @@ pub struct DockerDriver {
     recent_allocations: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine socket, the endpoints and addresses last found without a container, and the
     /// time of that check.
-    unclaimed: Mutex<BTreeMap<PathBuf, sync::UnclaimedCheck>>,
+    unclaimed: Mutex<BTreeMap<PathBuf, sync::UnclaimedEndpointScanResult>>,
     /// For each endpoint, its container's first process, if `Join` has found it.
     container_pids: Mutex<BTreeMap<String, u32>>,
     /// For each endpoint, the services that its `Join` created. They are deleted if the container's
@@ -153,7 +153,7 @@ pub struct DockerDriver {
     /// The Docker networks with the `tenant` option that are still being created.
     pending: tenant::pending::PendingTenantNetworks,
     /// The progress of keeping containers' addresses across a reboot of the host.
-    pub boot: reboot::PostRebootIpRetentionFlags,
+    pub boot: reboot::PostRebootIpRetentionState,
 }
 
 impl DockerDriver {
@@ -256,11 +256,11 @@ impl DockerDriver {
             "GetCapabilities" => {
                 json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
             }
-            "GwAllocCheck" => self.check_gateway_allocation(body)?,
+            "GwAllocCheck" => self.answer_gw_alloc_check(body)?,
             "CreateNetwork" => self.create_network(body)?,
             "CreateEndpoint" => self.create_endpoint(body, is_repeated)?,
             "Join" => self.join_endpoint(body)?,
-            "EndpointOperInfo" => self.report_endpoint_info(body)?,
+            "EndpointOperInfo" => self.finish_join_on_endpoint_info_call(body)?,
             "ProgramExternalConnectivity" => self.publish_ports(body)?,
             "RevokeExternalConnectivity" => self.unpublish_ports(body)?,
             "Leave" => self.leave_endpoint(body)?,
@@ -297,8 +297,8 @@ impl DockerDriver {
 
     /// Handles `GwAllocCheck`, with which Docker asks whether it should allocate a gateway address
     /// for a network that it is about to create.
-    fn check_gateway_allocation(&self, body: &Value) -> Result<Value> {
-        self.run_with_store_or_copy(|ctx| {
+    fn answer_gw_alloc_check(&self, body: &Value) -> Result<Value> {
+        self.run_with_store_or_offline_copy(|ctx| {
             let options = network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
             self.pending.mark_creation_started(&options);
             gateway::handle_gw_alloc_check(&self.placeholder_gateways, ctx, &options)
@@ -316,15 +316,15 @@ impl DockerDriver {
     }
 
     fn create_endpoint(self: &Arc<Self>, body: &Value, is_repeated: bool) -> Result<Value> {
-        self.run_tracking_retries(is_repeated, |ctx, is_retry| {
+        self.run_passing_is_retry_flag(is_repeated, |ctx, is_retry| {
             endpoint::create(self, ctx, &parse_endpoint_request(body)?, is_retry)
         })
     }
 
     fn join_endpoint(self: &Arc<Self>, body: &Value) -> Result<Value> {
-        self.run_with_store_or_copy(|ctx| {
+        self.run_with_store_or_offline_copy(|ctx| {
             let mut response = endpoint::handle_join(self, ctx, &parse_endpoint_request(body)?)?;
-            gateway_bridge::prepare_for_join(ctx, &mut response)?;
+            gateway_bridge::isolate_or_decline_docker_gwbridge(ctx, &mut response)?;
             // If the container's namespace does not exist yet, a thread sets up DNS once it does.
             late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_endpoint_request(body)?)?;
             Ok(response)
@@ -332,8 +332,8 @@ impl DockerDriver {
     }
 
     /// Handles `EndpointOperInfo`, which the driver uses to finish the work of `Join`.
-    fn report_endpoint_info(self: &Arc<Self>, body: &Value) -> Result<Value> {
-        self.run_with_store_or_copy(|ctx| {
+    fn finish_join_on_endpoint_info_call(self: &Arc<Self>, body: &Value) -> Result<Value> {
+        self.run_with_store_or_offline_copy(|ctx| {
             let request = parse_endpoint_request(body)?;
             gateway_bridge::isolate_new_ports_or_warn(ctx);
             Ok(endpoint::finish_join_on_oper_info(self, ctx, &request))
@@ -341,14 +341,14 @@ impl DockerDriver {
     }
 
     fn publish_ports(self: &Arc<Self>, body: &Value) -> Result<Value> {
-        self.run_with_store_or_copy(|ctx| {
+        self.run_with_store_or_offline_copy(|ctx| {
             ports::program_external_connectivity(self, ctx, parse_endpoint_request(body)?)
         })?;
         Ok(json!({}))
     }
 
     fn unpublish_ports(&self, body: &Value) -> Result<Value> {
-        self.run_with_store_or_copy(|ctx| {
+        self.run_with_store_or_offline_copy(|ctx| {
             ports::revoke_external_connectivity(ctx, &parse_endpoint_request(body)?.endpoint)
         })?;
         Ok(json!({}))
@@ -358,8 +358,9 @@ impl DockerDriver {
         let endpoint_id = parse_endpoint_request(body)?.endpoint;
         if endpoint::has_container_exited(self, &endpoint_id) {
             // `DeleteEndpoint` follows, and reports a failure that lasts.
-            let _ = self
-                .run_with_store_or_copy(|ctx| endpoint::delete_if_veth(self, ctx, &endpoint_id));
+            let _ = self.run_with_store_or_offline_copy(|ctx| {
+                endpoint::delete_endpoint_if_veth(self, ctx, &endpoint_id)
+            });
         }
         Ok(json!({}))
     }
@@ -372,7 +373,8 @@ impl DockerDriver {
     fn request_pool(&self, body: &Value) -> Result<Value> {
         let result = self.run_with_store(|ctx| {
             let request: pool::IpamPoolRequest = deserialize_request(body)?;
-            let is_creating_tenant_network = self.pending.claims_pool(request.has_subnet());
+            let is_creating_tenant_network =
+                self.pending.is_pool_for_pending_tenant_network(request.has_subnet());
             pool::handle_request_pool(ctx, &request, is_creating_tenant_network)
         });
         if result.is_err() {
@@ -384,7 +386,7 @@ impl DockerDriver {
     }
 
     fn request_address(&self, body: &Value, is_repeated: bool) -> Result<Value> {
-        self.run_tracking_retries(is_repeated, |ctx, is_retry| {
+        self.run_passing_is_retry_flag(is_repeated, |ctx, is_retry| {
             address::handle_request_address(self, ctx, &deserialize_request(body)?, is_retry)
         })
     }
@@ -421,7 +423,7 @@ impl DockerDriver {
 
     /// Keeps the containers' addresses from before a reboot, and notes whether Docker's API responds.
     fn retain_addresses_and_probe_api(&self) -> Result<()> {
-        let at_boot = StoreAccessMode::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
+        let at_boot = StoreAccessMode::restore_access_mode_with_timeout(STORE_TIMEOUT_AT_BOOT);
         self.run_with_context(at_boot, Interrupt::default(), |ctx| {
             let outcome = self.boot.retain_previous_boot_addresses(ctx);
             // Probe Docker's API now, because the driver handles waiting calls before the agent
@@ -448,7 +450,7 @@ impl DockerDriver {
     fn delete_network(&self, id: String) -> Result<Value> {
         // Read the record before the cleanup deletes it.
         let record_result =
-            self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
+            self.run_with_store_or_offline_copy(|ctx| records::load_network_record(ctx, &id));
         let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
         if let Ok(deleted_network) = record_result
             && self.api_responds.load(Ordering::Relaxed)
@@ -544,20 +546,23 @@ impl DockerDriver {
 
     /// Runs `work` in a context that falls back to the local copy of the store while a shared store
     /// is unreachable. Used for the calls that concern a container.
-    fn run_with_store_or_copy<T>(&self, work: impl FnMut(&Context) -> Result<T>) -> Result<T> {
+    fn run_with_store_or_offline_copy<T>(
+        &self,
+        work: impl FnMut(&Context) -> Result<T>,
+    ) -> Result<T> {
         let work = |ctx: &Context| ctx.retry_after_store_outage(work);
         self.run_with_context(StoreAccessMode::RESTORE, Interrupt::default(), work)
     }
 
-    /// Like `run_with_store_or_copy`, but tells `work` whether it is a retry: a call that Docker
+    /// Like `run_with_store_or_offline_copy`, but tells `work` whether it is a retry: a call that Docker
     /// repeats, or a second run after a store outage.
-    fn run_tracking_retries<T>(
+    fn run_passing_is_retry_flag<T>(
         &self,
         is_repeated: bool,
         work: impl Fn(&Context, bool) -> Result<T>,
     ) -> Result<T> {
         let mut is_retry = is_repeated;
-        self.run_with_store_or_copy(|ctx| {
+        self.run_with_store_or_offline_copy(|ctx| {
             let result = work(ctx, is_retry);
             is_retry = true;
             result

@@ -52,8 +52,10 @@ pub fn refuse_if_made_by_docker(ctx: &Context, object: RemovedObject<'_>) -> Res
                 .map(|network| network.name.clone()),
             _ => record.tenant_network_name().map(|name| name.to_string()),
         };
-        owners
-            .extend(name.filter(|name| object.is_made_by(record, name)).map(|name| (record, name)));
+        owners.extend(
+            name.filter(|name| object.is_declared_by_docker_network(record, name))
+                .map(|name| (record, name)),
+        );
     }
 
     let Some((_, name)) = owners.first() else {
@@ -84,11 +86,14 @@ pub fn refuse_if_made_by_docker(ctx: &Context, object: RemovedObject<'_>) -> Res
 }
 
 impl RemovedObject<'_> {
-    fn is_made_by(self, record: &DockerNetworkRecord, docker_name: &str) -> bool {
+    fn is_declared_by_docker_network(
+        self,
+        record: &DockerNetworkRecord,
+        docker_name: &str,
+    ) -> bool {
         match self {
-            Self::Network(name) => {
-                NetworkName::parse_or_shorten(docker_name).is_ok_and(|recorded| recorded == *name)
-            }
+            Self::Network(name) => NetworkName::parse_name_shortening_if_too_long(docker_name)
+                .is_ok_and(|recorded| recorded == *name),
             Self::Tenant(tenant) => {
                 record.declaration.as_ref().is_some_and(|declaration| declaration.tenant == *tenant)
             }

@@ -108,7 +108,7 @@ const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TenantChoice {
+pub(super) enum DockerNetworkTenantSource {
     /// By the option `tenant`.
     Named,
     /// The network has no option that needs a bridge, so it can be a tenant of its own.
@@ -140,7 +140,7 @@ pub(super) struct DockerNetworkOptions {
     /// The tenant from the `tenant` option. netpipe creates or joins the tenant's network that has
     /// the Docker network's name.
     pub tenant: Option<TenantName>,
-    pub tenant_choice: Option<TenantChoice>,
+    pub tenant_choice: Option<DockerNetworkTenantSource>,
     pub lists: AccessLists,
     pub exit: Option<TenantExitSelector>,
     pub is_unmanaged_mirror: bool,
@@ -195,9 +195,9 @@ impl DockerNetworkOptions {
             || host_gateway_families != [true, true]
             || netpipe_options.attach_args.iter().any(|arg| !arg.starts_with("--mtu="));
         let tenant_choice = if tenant_options.name.is_some() {
-            Some(TenantChoice::Named)
+            Some(DockerNetworkTenantSource::Named)
         } else {
-            (acts_like_docker_bridge && !needs_bridge).then_some(TenantChoice::Own)
+            (acts_like_docker_bridge && !needs_bridge).then_some(DockerNetworkTenantSource::Own)
         };
         Ok(Self {
             tenant_choice,
@@ -256,7 +256,7 @@ impl LinkSelection {
             bridge_name,
             has_tunnel,
             names_link: has_attach_point_option(options) || has_tunnel,
-            mode: builtin_driver_options::get_nic_mode(options),
+            mode: builtin_driver_options::get_macvlan_or_ipvlan_mode(options),
         }
     }
 
@@ -324,7 +324,7 @@ fn parse_netpipe_options(
     attach.check_port_security(known_link_kind)?;
 
     // The tunnel options parse even if none is set, so note first whether there are any.
-    let has_encap_option = driver_options.first_present_key::<TunnelEncapOptions>().is_some();
+    let has_encap_option = driver_options.first_given_option_name::<TunnelEncapOptions>().is_some();
     let encap = driver_options.take_options::<TunnelEncapOptions>()?;
     driver_options.reject_unknown()?;
     Ok(NetpipeOptions { link, attach, attach_args, encap: has_encap_option.then_some(encap) })
@@ -474,13 +474,19 @@ fn take_bridge_driver_options(
 
     // `inhibit_ipv4` and the gateway mode `isolated` both keep the gateway address off the host.
     let inhibits_ipv4 = take_bool_option(options, INHIBIT_IPV4_OPTION)? == Some(true);
-    let is_ipv4_isolated = take_is_isolated(options, GATEWAY_MODE_IPV4_OPTION, internal)?;
-    let is_ipv6_isolated = take_is_isolated(options, GATEWAY_MODE_IPV6_OPTION, internal)?;
+    let is_ipv4_isolated =
+        take_isolated_gateway_mode_option(options, GATEWAY_MODE_IPV4_OPTION, internal)?;
+    let is_ipv6_isolated =
+        take_isolated_gateway_mode_option(options, GATEWAY_MODE_IPV6_OPTION, internal)?;
     Ok([!inhibits_ipv4 && !is_ipv4_isolated, !is_ipv6_isolated])
 }
 
 /// Removes the gateway mode option `key`, and returns whether it keeps the host off the network.
-fn take_is_isolated(options: &mut DriverOptionMap, key: &str, internal: bool) -> Result<bool> {
+fn take_isolated_gateway_mode_option(
+    options: &mut DriverOptionMap,
+    key: &str,
+    internal: bool,
+) -> Result<bool> {
     match take_text_option(options, key).as_deref() {
         None | Some("nat") => Ok(false),
         Some("isolated") if internal => Ok(true),
@@ -497,7 +503,7 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
     let invalid_option =
         |key: &str| Error::usage(format!("`{key}` is not an option of a Docker network"));
     let output_key = ["json", "verbose"].into_iter().find(|key| options.has(key));
-    let global_key = options.first_present_key::<HostGlobalOptions>();
+    let global_key = options.first_given_option_name::<HostGlobalOptions>();
     if let Some(key) = global_key.as_deref().or(output_key) {
         return Err(invalid_option(key)
             .with_hint("it is an option of the agent, which serves all networks"));
@@ -516,7 +522,7 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{DockerNetworkOptions, DriverOptionMap, TenantChoice};
+    use super::{DockerNetworkOptions, DockerNetworkTenantSource, DriverOptionMap};
     use crate::format_error_line;
 
     /// Parses space-separated `KEY=VALUE` options, in which `~` abbreviates `com.docker.network.`.
@@ -578,9 +584,12 @@ pub(super) mod tests {
     #[test]
     fn a_network_is_its_own_tenant_unless_an_option_needs_a_link() {
         for (line, choice) in [
-            ("", Some(TenantChoice::Own)),
-            ("--internal ~driver.mtu=1400 ~bridge.enable_icc=true", Some(TenantChoice::Own)),
-            ("tenant=acme", Some(TenantChoice::Named)),
+            ("", Some(DockerNetworkTenantSource::Own)),
+            (
+                "--internal ~driver.mtu=1400 ~bridge.enable_icc=true",
+                Some(DockerNetworkTenantSource::Own),
+            ),
+            ("tenant=acme", Some(DockerNetworkTenantSource::Named)),
             ("~bridge.name=lan", None),
             ("~bridge.inhibit_ipv4=true", None),
             ("vlan=10", None),

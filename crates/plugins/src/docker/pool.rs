@@ -34,7 +34,7 @@ use netpipe_spec::{
     IfName, NetworkName, NetworkSpec, VlanId, check_assignable_address, escape_and_truncate,
     subnets_overlap,
 };
-use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
+use netpipe_tenants::ipam::{self, ip_with_prefix_len_of_its_subnet, network};
 use netpipe_tenants::object_claims::{
     ObjectUser, SharedObjectName, release_and_delete_if_last_user,
 };
@@ -287,7 +287,7 @@ fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
         return Ok(name);
     }
     reject_subnet_of_tenant(&tenant_networks, subnet)?;
-    reject_overlap(&plain_networks, subnet)?;
+    reject_subnet_overlapping_networks(&plain_networks, subnet)?;
     create_network_for_subnet(ctx, subnet)
 }
 
@@ -328,7 +328,10 @@ fn reject_subnet_of_tenant(
     Err(Error::usage(message).with_hint(hint).with_hint(COMPOSE_IPAM_OPTION_HINT))
 }
 
-fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
+fn reject_subnet_overlapping_networks(
+    networks: &[(NetworkName, NetworkSpec)],
+    subnet: IpNetwork,
+) -> Result<()> {
     for (name, spec) in networks {
         if let Some(other) = spec.subnets.iter().find(|other| subnets_overlap(**other, subnet)) {
             let message = format!("{subnet} overlaps {other} of the network `{name}`");
@@ -344,7 +347,12 @@ fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) ->
 fn create_network_for_subnet(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let name = choose_network_name(ctx, subnet)?;
     let spec = NetworkSpec { subnets: vec![subnet], ..NetworkSpec::default() };
-    network::add_on_behalf_of_engine(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
+    network::register_network_for_container_engine(
+        ctx,
+        &name,
+        spec,
+        &[NEW_NETWORK_PLACEHOLDER_USER],
+    )?;
 
     // Another host may have registered the subnet concurrently, under the name of its own link.
     match ctx.registry()?.oldest_network_with_subnet(subnet)? {
@@ -383,13 +391,13 @@ impl DockerPool {
             let becomes_gateway = existing_gateway.is_none();
             self.exclude_address(ctx, ip, becomes_gateway)?;
         }
-        address_with_subnet_prefix(&spec, &self.network, ip)
+        ip_with_prefix_len_of_its_subnet(&spec, &self.network, ip)
     }
 
     /// Returns the subnet's lowest address that an interface may have, and that is not in use, a
     /// gateway or excluded.
     fn find_first_free_address(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
-        let used = ctx.records.with_allocated_addresses(|allocated| {
+        let used = ctx.records.read_used_ips_via_callback(|allocated| {
             allocated.used_addresses(&self.network).collect::<HashSet<_>>()
         })?;
         let is_free = |ip: &IpAddr| {
@@ -485,7 +493,7 @@ pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
 ///
 /// Other containers on that bridge then get their addresses from the same network. A managed
 /// network, whose gateway netpipe provides, is left alone.
-pub fn set_network_bridge(
+pub fn record_bridge_in_networks_of_subnet(
     ctx: &Context,
     subnet: IpNetwork,
     bridge: &IfName,

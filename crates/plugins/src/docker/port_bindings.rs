@@ -77,7 +77,7 @@ impl RequestedPort {
     }
 
     /// Returns whether netpipe could have chosen `host_port` for this request.
-    fn fits_host_port(&self, host_port: u16) -> bool {
+    fn allows_host_port(&self, host_port: u16) -> bool {
         if self.accepts_any_host_port() {
             publish::AUTO_PORT_RANGE.contains(&host_port)
         } else {
@@ -92,7 +92,7 @@ impl RequestedPort {
             .iter()
             .filter(|mapping| mapping.protocol == self.first.protocol)
             .filter_map(|mapping| mapping.host_port_for(self.first.container_port))
-            .find(|host_port| self.fits_host_port(*host_port))?;
+            .find(|host_port| self.allows_host_port(*host_port))?;
         Some(PortMapping { host_port, ..self.first })
     }
 

@@ -18,7 +18,8 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::endpoint::{
-    DockerDriverRequest, not_the_gateway_error, parse_port_bindings, retry_after_deleting_stale,
+    DockerDriverRequest, not_the_gateway_error, parse_port_bindings,
+    retry_conflict_after_endpoint_cleanup,
 };
 use super::port_bindings::{self, RequestedPort};
 use super::{DockerDriver, records, service_labels};
@@ -101,7 +102,7 @@ pub(super) fn program_external_connectivity(
     }
 
     // A conflict may be with an exited container whose endpoint Docker has not deleted.
-    retry_after_deleting_stale(driver, ctx, || {
+    retry_conflict_after_endpoint_cleanup(driver, ctx, || {
         publish_ports_and_record_gateways(
             ctx,
             endpoint,
@@ -210,7 +211,10 @@ fn find_unrecorded_default_routes(
     };
     let possible_gateways = records::gateways_for_attachment(&spec, record);
     let has_all_gateways = record.gateways.len() >= possible_gateways.len();
-    if has_all_gateways || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
+    if has_all_gateways
+        || !record.are_default_routes_managed_by_docker()
+        || !spec.has_outbound_nat()
+    {
         return Ok(None);
     }
 
@@ -362,12 +366,16 @@ fn publish_ports_and_record_gateways(
         }
 
         let published = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
-        return record_gateways(ctx, &published, gateways);
+        return save_gateways_in_attachment_record(ctx, &published, gateways);
     }
     Ok(())
 }
 
-fn record_gateways(ctx: &Context, before: &AttachmentRecord, gateways: &[IpAddr]) -> Result<()> {
+fn save_gateways_in_attachment_record(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    gateways: &[IpAddr],
+) -> Result<()> {
     let mut after = before.clone();
     after.default_route = !gateways.is_empty();
     after.gateways = gateways.to_vec();

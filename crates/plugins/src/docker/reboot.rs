@@ -21,7 +21,7 @@ use netpipe_spec::Mac;
 const LAST_BOOT_ID_FILE: &str = "docker-boot";
 
 #[derive(Default)]
-pub struct PostRebootIpRetentionFlags {
+pub struct PostRebootIpRetentionState {
     /// Whether this process is the first to serve Docker after a reboot.
     pub is_new: AtomicBool,
     /// The mutex is held during the work, so that address requests wait for it.
@@ -40,26 +40,36 @@ enum RetentionProgress {
     Done,
 }
 
-impl PostRebootIpRetentionFlags {
+impl PostRebootIpRetentionState {
     /// Keeps the addresses from an earlier boot reserved for their containers' next start.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
-        self.advance_retention(ctx, &mut lock_ignoring_poison(&self.progress))
+        self.continue_retaining_previous_boot_ips(ctx, &mut lock_ignoring_poison(&self.progress))
     }
 
     /// Must succeed before Docker gets an address for the link with this MAC. Reservations do not
     /// record in which boot they were made, so a new one would be mistaken for a leftover.
-    pub fn prepare_address_request(&self, ctx: &Context, mac: Option<Mac>) -> Result<()> {
+    pub fn retain_old_ips_before_address_request(
+        &self,
+        ctx: &Context,
+        mac: Option<Mac>,
+    ) -> Result<()> {
         let mut progress = lock_ignoring_poison(&self.progress);
-        self.advance_retention(ctx, &mut progress)?;
+        self.continue_retaining_previous_boot_ips(ctx, &mut progress)?;
         if let RetentionProgress::DoneInLocalCopy { requesting_macs } = &mut *progress {
             requesting_macs.push(mac);
         }
         Ok(())
     }
 
-    fn advance_retention(&self, ctx: &Context, progress: &mut RetentionProgress) -> Result<()> {
+    fn continue_retaining_previous_boot_ips(
+        &self,
+        ctx: &Context,
+        progress: &mut RetentionProgress,
+    ) -> Result<()> {
         match progress {
-            RetentionProgress::NotBegun => *progress = self.begin_retention(ctx)?,
+            RetentionProgress::NotBegun => {
+                *progress = self.start_retaining_previous_boot_ips(ctx)?
+            }
             RetentionProgress::DoneInLocalCopy { requesting_macs } => {
                 // Opening the store shows whether it is back.
                 ctx.records.kv()?;
@@ -73,7 +83,7 @@ impl PostRebootIpRetentionFlags {
         Ok(())
     }
 
-    fn begin_retention(&self, ctx: &Context) -> Result<RetentionProgress> {
+    fn start_retaining_previous_boot_ips(&self, ctx: &Context) -> Result<RetentionProgress> {
         let file = ctx.state_dir.join(LAST_BOOT_ID_FILE);
         let boot_id = ctx.boot_id()?;
         // If the file is missing, netpipe may still have served Docker during this boot. Its

@@ -31,7 +31,7 @@ struct ContainerIdentity {
 
 /// Identifies the requesting container as far as possible, and describes it in the form that a
 /// reservation stores.
-pub(super) fn build_holder_for_request(
+pub(super) fn identify_reservation_owner_for_request(
     driver: &DockerDriver,
     ctx: &Context,
     pool: &DockerPool,
@@ -82,7 +82,7 @@ fn identify_requesting_container(
 ) -> ContainerIdentity {
     // A starting container that already holds a reservation can be identified without asking
     // Docker.
-    if let Some(known) = find_candidate_among_holders(ids, reservations, requester) {
+    if let Some(known) = find_candidate_with_ip_reservation(ids, reservations, requester) {
         return known;
     }
     if let Some(name) = requester.name {
@@ -100,7 +100,7 @@ fn identify_requesting_container(
     }
 }
 
-fn find_candidate_among_holders(
+fn find_candidate_with_ip_reservation(
     ids: &[String],
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,

@@ -241,7 +241,7 @@ pub fn send_startup_error_to_queued_calls(error: &Error) {
         fd_store::socket_activated_listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = error_response(&error.to_string()).to_string();
     // Answer the connections that the previous agent left open, then those in the backlog.
-    for name in fd_store::list_unclaimed_names(FD_STORE_NAME_PREFIX) {
+    for name in fd_store::list_unclaimed_inherited_fd_names(FD_STORE_NAME_PREFIX) {
         if let Some((fd, _)) = fd_store::claim_inherited_fd(&name) {
             respond_with_server_error(UnixStream::from(fd), &body);
         }
@@ -300,7 +300,7 @@ async fn run_accept_loop(
         let is_repeated = false;
         serve_connection(connection, Arc::clone(&driver), is_repeated)
     };
-    let inherited = ConnectionKeptAcrossRestart::claim_inherited(FD_STORE_NAME_PREFIX);
+    let inherited = ConnectionKeptAcrossRestart::claim_inherited_connections(FD_STORE_NAME_PREFIX);
     let mut connections = JoinSet::from_iter(inherited.map(serve_inherited));
 
     loop {

@@ -6,7 +6,7 @@
 //! in any order, so a share sometimes has to move to a later link.
 //!
 //! The labels are applied at three moments:
-//! - `apply_at_join`: from Docker 28 on, the labels are known at `Join`. An invalid label then
+//! - `apply_service_and_port_labels_at_join`: from Docker 28 on, the labels are known at `Join`. An invalid label then
 //!   fails the start, and a service is recorded before Docker passes the ports that its
 //!   backends share.
 //! - `move_services_and_ports_to`: Docker gives the `-p` ports to another link, and the share
@@ -28,7 +28,7 @@ use netpipe_attach::{multihomed, publish, record_update};
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::{Container, StartingContainer, engine_socket, runc_init};
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, agent};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_plan::step::policy_routing_step;
@@ -115,7 +115,7 @@ fn can_have_backends(network: &NetworkSpec) -> bool {
 ///
 /// An error fails the start. `delete_exited_endpoints` is called after a conflict, before a second
 /// attempt.
-pub(super) fn apply_at_join(
+pub(super) fn apply_service_and_port_labels_at_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
@@ -129,7 +129,7 @@ pub(super) fn apply_at_join(
     }
 
     let other_links = list_other_attachments(ctx, record, &starting.container.id, joining.cookie)?;
-    let share = choose_share_of_joining_link(ctx, record, starting, &other_links, offer)?;
+    let share = choose_services_and_ports_for_link(ctx, record, starting, &other_links, offer)?;
     remember_new_services(driver, ctx, record, &share)?;
 
     let try_to_add_share =
@@ -154,7 +154,7 @@ pub(super) fn apply_at_join(
 
 /// Chooses the part of `offer` that goes on a joining link. The container's last link also takes all
 /// that no earlier link has taken.
-fn choose_share_of_joining_link(
+fn choose_services_and_ports_for_link(
     ctx: &Context,
     record: &AttachmentRecord,
     starting: &StartingContainer,
@@ -164,9 +164,13 @@ fn choose_share_of_joining_link(
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let other_links_with_networks = OtherContainerLink::from_records(ctx, other_links)?;
     Ok(if will_join_more_networks(starting, other_links) {
-        service_labels::select_for_link(offer, &network, &other_links_with_networks)
+        service_labels::select_label_services_and_ports(offer, &network, &other_links_with_networks)
     } else {
-        service_labels::select_remainder_for_last_link(offer, &network, &other_links_with_networks)
+        service_labels::select_remaining_services_and_ports(
+            offer,
+            &network,
+            &other_links_with_networks,
+        )
     })
 }
 
@@ -259,7 +263,7 @@ fn add_services_and_ports(
     // If the container is already running, add the new routes at once. A joining link gets its
     // routes after Docker has moved it.
     if let Some(sandbox) = &updated.sandbox {
-        let resolved_target = ResolvedTarget::from_sandbox(
+        let resolved_target = ResolvedTarget::from_engine_netns_path_or_pid(
             &updated.owner.target,
             sandbox,
             &ContainerWaitOptions::default(),
@@ -306,7 +310,7 @@ fn edit_stored_attachment_fields(
     updated.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
-fn open_container<'a>(
+fn open_container_netns_target<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
 ) -> Result<OpenTarget<'a>> {
@@ -320,7 +324,7 @@ fn add_reply_and_service_routes(
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut open_target = open_container(ctx, resolved_target)?;
+    let mut open_target = open_container_netns_target(ctx, resolved_target)?;
     let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
@@ -343,7 +347,7 @@ fn add_reply_and_service_routes(
         }
     }
 
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
 /// Removes a backend's routes to service addresses that lie in the subnets of a joining link, until
@@ -357,7 +361,7 @@ pub(super) fn remove_service_routes_during_join(
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut open_target = open_container(ctx, resolved_target)?;
+    let mut open_target = open_container_netns_target(ctx, resolved_target)?;
     let mut displaced = Vec::new();
     for route in &open_target.netns_state.routes {
         let spec = RouteSpec {
@@ -382,7 +386,7 @@ pub(super) fn remove_service_routes_during_join(
         lock_ignoring_poison(&driver.displaced_routes)
             .insert(records::endpoint_id_of_attachment(record).into(), displaced);
     }
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
 /// Restores the routes that [`remove_service_routes_during_join`] removed, and adds the link's own
@@ -402,8 +406,8 @@ pub(super) fn restore_service_routes(
     let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
     add_reply_and_service_routes(ctx, record, &resolved_target)?;
     let steps = Vec::from_iter(displaced.into_iter().flatten().map(Step::AddRoute));
-    let mut open_target = open_container(ctx, &resolved_target)?;
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
+    let mut open_target = open_container_netns_target(ctx, &resolved_target)?;
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
 /// Moves the services and ports from a container's labels to the link that is about to get its `-p`
@@ -425,7 +429,7 @@ pub(super) fn move_services_and_ports_to(
     };
 
     let other_links = list_other_attachments(ctx, record, id, cookie)?;
-    let Some(source_link) = find_link_to_take_share_from(ctx, record, &other_links)? else {
+    let Some(source_link) = find_link_with_movable_services(ctx, record, &other_links)? else {
         return Ok(());
     };
 
@@ -450,7 +454,7 @@ pub(super) fn move_services_and_ports_to(
 
 /// Finds the Docker endpoint whose services or labelled ports can move to `record`. A link that has
 /// `-p` ports keeps its services and labelled ports.
-fn find_link_to_take_share_from<'a>(
+fn find_link_with_movable_services<'a>(
     ctx: &Context,
     record: &AttachmentRecord,
     other_links: &'a [AttachmentRecord],
@@ -511,7 +515,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
 
         let other_links = list_other_attachments(ctx, &record, &container.id, record.netns_cookie)?;
         let network = service_labels::read_network_with_internal_flag(ctx, &record)?;
-        let share = service_labels::select_for_link(
+        let share = service_labels::select_label_services_and_ports(
             &offer,
             &network,
             &OtherContainerLink::from_records(ctx, &other_links)?,

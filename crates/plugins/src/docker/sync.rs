@@ -56,7 +56,7 @@ struct Unclaimed {
 }
 
 /// The endpoints and addresses that one check found to belong to no container, and when it ran.
-pub(super) struct UnclaimedCheck {
+pub(super) struct UnclaimedEndpointScanResult {
     time: Instant,
     found: Unclaimed,
 }
@@ -138,7 +138,7 @@ impl DockerDriver {
     /// them. `endpoints` are the endpoints that no container has now. If `keeps_addresses` returns
     /// true, no address is freed this time. Returns the time until the next comparison, or `None`
     /// if nothing is left to check.
-    pub fn free_unclaimed(
+    pub fn free_unclaimed_endpoints_and_addresses(
         &self,
         ctx: &Context,
         socket: &Path,
@@ -167,7 +167,7 @@ impl DockerDriver {
         }
 
         // Keep a previous check whose grace period is still running, so that it does not restart.
-        let check = previous_check.unwrap_or_else(|| UnclaimedCheck {
+        let check = previous_check.unwrap_or_else(|| UnclaimedEndpointScanResult {
             time: Instant::now(),
             found: Unclaimed { endpoints, addresses: unused_addresses },
         });
@@ -289,14 +289,17 @@ fn sync_endpoint_record_from_container(
         ctx.connect_engine()?.find_stateful(container, &ctx.interrupt)?;
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
     if is_move_recorded {
-        name_claims::claim_or_withhold_names(ctx, &mut record_with_details, record)?;
+        name_claims::claim_dns_names_or_withhold_taken_ones(ctx, &mut record_with_details, record)?;
         registry.update_attachment(record, &record_with_details)?;
         converge(ctx, ConvergeScope::Renamed(record, &record_with_details))?;
         return Ok(None);
     }
 
-    let resolved_target =
-        ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
+    let resolved_target = ResolvedTarget::from_engine_netns_path_or_pid(
+        target,
+        sandbox,
+        &ContainerWaitOptions::default(),
+    )?;
     let mut open_target =
         OpenTarget::open(ctx, &resolved_target, |_| inspect::list_sysctl_keys(record))?;
     let Some(mut moved_record) =
@@ -308,11 +311,11 @@ fn sync_endpoint_record_from_container(
     moved_record.compose = record_with_details.compose;
     moved_record.stateful = record_with_details.stateful;
     // `Join` has not seen these names before Docker 28, or if the container was renamed.
-    name_claims::claim_or_withhold_names(ctx, &mut moved_record, record)?;
+    name_claims::claim_dns_names_or_withhold_taken_ones(ctx, &mut moved_record, record)?;
 
     store_under_container_name(ctx, &registry, &mut open_target, record, &moved_record, container)?;
     let repaired =
-        add_what_docker_left_out(ctx, &registry, &mut open_target, target, moved_record)?;
+        apply_link_config_docker_omitted(ctx, &registry, &mut open_target, target, moved_record)?;
     announce_addresses(ctx, &mut open_target, &repaired)?;
     Ok(Some(repaired))
 }
@@ -355,7 +358,7 @@ fn store_under_container_name(
 }
 
 /// Configures in the container what `record` has and Docker did not set. Returns the current record.
-fn add_what_docker_left_out(
+fn apply_link_config_docker_omitted(
     ctx: &Context,
     registry: &Registry<'_>,
     open_target: &mut OpenTarget<'_>,
@@ -368,7 +371,7 @@ fn add_what_docker_left_out(
         open_target,
         &record,
         &attachments,
-        repair::NetAdminRepairMode::AddMissing,
+        repair::NetAdminContainerRepairMode::AddMissing,
     )?;
     Ok(repaired.unwrap_or(record))
 }
@@ -422,7 +425,7 @@ fn build_record_for_moved_link(
 
     // Docker decides which of the container's links gets the default routes, so the record follows
     // what is in the container.
-    if record.is_routed_by_docker() {
+    if record.are_default_routes_managed_by_docker() {
         after.gateways = netns_state
             .routes
             .iter()

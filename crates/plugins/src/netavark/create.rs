@@ -47,7 +47,7 @@ pub(super) fn validate_and_complete_network(
     let host = network.parse_options()?.host;
     let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let outcome = validate_and_fill_defaults(&ctx, &mut network);
-    ctx.finish_request(warn, outcome)?;
+    ctx.refresh_local_copy_and_print_warnings(warn, outcome)?;
     serde_json::to_value(&network).or_fail_with(|| "cannot write the network".into())
 }
 
@@ -81,7 +81,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
 
     // Validate the completed network. Its first container may start while a foreign bridge is away.
     if let LinkArg::Link(link) = parse_as_attach_args(network)?.link {
-        netpipe_host::ownership::note_existing_bridge(ctx, &link.name)?;
+        netpipe_host::ownership::save_bridge_owner_if_it_exists(ctx, &link.name)?;
     }
     Ok(())
 }
@@ -235,7 +235,8 @@ fn fill_default_bridge_or_parent(
     translated: &TranslatedOptions,
     options: &mut DriverOptionMap,
 ) -> Result<LinkChoice> {
-    let has_nic_mode = builtin_driver_options::get_nic_mode(&translated.options).is_some();
+    let has_nic_mode =
+        builtin_driver_options::get_macvlan_or_ipvlan_mode(&translated.options).is_some();
     let wants_nic = has_nic_mode || network.ipam_driver() == Some("dhcp");
     let has_vlan = translated.options.contains_key("vlan");
     let host_links = HostLinks::read(ctx, network, translated)?;
@@ -301,7 +302,7 @@ impl HostLinks {
     /// Returns whether the network overlaps a subnet on the interface of the host's default route.
     /// It must then be meant for the LAN, because Podman refuses a bridge in one of the host's
     /// subnets.
-    fn overlaps_uplink(&self) -> bool {
+    fn overlaps_default_route_link_subnet(&self) -> bool {
         let Some((_, link)) = &self.overlap else {
             return false;
         };
@@ -353,7 +354,7 @@ fn choose_default_link(
         if wants_nic || host_links.named_link.is_some() {
             return Ok(DefaultLink::Parent(name.clone()));
         }
-    } else if wants_nic || host_links.overlaps_uplink() {
+    } else if wants_nic || host_links.overlaps_default_route_link_subnet() {
         let Some(uplink) = &host_links.uplink else {
             let error =
                 Error::usage("the network specifies no parent, and the host has no default route");
@@ -381,7 +382,7 @@ fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
 /// Returns whether the link has a registered network, whose addresses take precedence over DHCP.
 fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
     let link = networks::resolve_attach_link_arg(ctx, args.link.clone())?.link.name;
-    let default_name = NetworkName::default_for_link(&link, args.options.vlan);
+    let default_name = NetworkName::default_network_name_for_link(&link, args.options.vlan);
     let mut registered = networks::list(ctx)?.into_iter();
     Ok(registered.any(|(name, spec)| {
         let is_on_link = spec.host_link() == Some(&link) && spec.vlan == args.options.vlan;

@@ -44,7 +44,7 @@ use netpipe_spec::{
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{sysctl, syslog};
-use netpipe_tenants::driver_bridges::converge_driver_bridges;
+use netpipe_tenants::driver_bridges::converge_driver_bridge_isolation;
 use network::{DNS_SERVERS_KEY, NetavarkNetwork};
 use ports::NetavarkPortMapping;
 
@@ -223,9 +223,9 @@ fn handle_setup(
         }
         connect_and_apply_labels(ctx, &netavark_request, &target, warn)
     };
-    let ctx = ctx.for_origin(RequestOrigin::Driver(driver_call));
+    let ctx = ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call));
     let outcome = ctx.retry_after_store_outage(connect);
-    ctx.finish_request(warn, outcome)
+    ctx.refresh_local_copy_and_print_warnings(warn, outcome)
 }
 
 fn connect_and_apply_labels(
@@ -255,7 +255,7 @@ fn connect_and_apply_labels(
     save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
 
     if requests_discovery_api_access(&container.labels) {
-        crate::discovery_client::grant_api_access_or_warn(
+        crate::discovery_client::enable_discovery_api_or_warn(
             ctx,
             &netavark_request.container_id,
             &record,
@@ -331,11 +331,11 @@ fn create_link(
     let podman_network = &netavark_request.network;
     if let Some((name, addresses)) = podman_network.own_bridge_and_addresses() {
         bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
-        converge_driver_bridges(ctx)?;
+        converge_driver_bridge_isolation(ctx)?;
     }
 
     let mut attach_request = attach::build_request(ctx, target, args)?;
-    attach_request.stateful = container.to_stateful();
+    attach_request.stateful = container.describe_container_if_stateful();
     // Limit netpipe's allocation to the Podman network's ranges, without its gateways.
     attach_request.ranges = podman_network.lease_ranges();
     attach_request.exclude = podman_network.gateway_exclusions();
@@ -516,7 +516,7 @@ fn add_ports_and_route_to_request(
 fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     if let Some((name, addresses)) = network.own_bridge_and_addresses()
         && let Err(error) = bridge::delete_if_unused(ctx, &name, &addresses)
-            .and_then(|()| converge_driver_bridges(ctx))
+            .and_then(|()| converge_driver_bridge_isolation(ctx))
     {
         ctx.warn(error.to_string());
     }
@@ -571,7 +571,7 @@ fn handle_teardown(
         .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let target = driver_call.target.clone();
 
-    let ctx = ctx.for_origin(RequestOrigin::Driver(driver_call));
+    let ctx = ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call));
     let ifname = &netavark_request.network_options.interface_name;
     let outcome = ctx.retry_after_store_outage(|ctx| {
         engine_network::detach_for_plugin_call(ctx, &target, ifname)
@@ -579,7 +579,7 @@ fn handle_teardown(
     if outcome.is_ok() {
         delete_bridge_if_unused(&ctx, &netavark_request.network);
     }
-    ctx.finish_request(warn, outcome.map(drop))
+    ctx.refresh_local_copy_and_print_warnings(warn, outcome.map(drop))
 }
 
 #[cfg(test)]

@@ -362,7 +362,7 @@ impl NetavarkNetwork {
         let gateways = first_of_each_family(gateways);
         // A gateway that may lead nowhere must not take the traffic away from the container's other
         // networks.
-        if options.metric.is_none() && self.may_all_lead_nowhere(&gateways) {
+        if options.metric.is_none() && self.may_all_gateways_lack_outside_route(&gateways) {
             options.metric = Some(fallback_metric_for_interface(ifname));
         }
 
@@ -376,7 +376,7 @@ impl NetavarkNetwork {
 
     /// Returns whether there are gateways, and each is either netpipe's guess or the host's own
     /// address on the network's bridge, where the host does no NAT.
-    fn may_all_lead_nowhere(&self, gateways: &[IpAddr]) -> bool {
+    fn may_all_gateways_lack_outside_route(&self, gateways: &[IpAddr]) -> bool {
         let may_lead_nowhere = |ip: &IpAddr| {
             self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)
                 || self.has_ip_in_ipam_option(BRIDGE_ADDRESSES_KEY, *ip)

@@ -36,5 +36,5 @@ pub(super) fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Ve
             });
         }
     }
-    Ok(PortMapping::restrict_overlaps_to_ipv4(ports))
+    Ok(PortMapping::make_ipv4_only_if_also_published_on_ipv6(ports))
 }

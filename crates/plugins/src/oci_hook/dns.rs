@@ -56,7 +56,7 @@ pub fn set_agent_as_first_nameserver(
     let record_needing_dns = records.iter().find(|record| needs_netpipe_dns(ctx, record));
     let must_be_only_server = record_needing_dns.is_some();
     if is_disabled_by_label(&starting.container.labels) && !must_be_only_server {
-        return set_network_servers(ctx, starting, records);
+        return write_network_dns_to_resolv_conf(ctx, starting, records);
     }
 
     record_container_servers_if_needed(ctx, starting, records, record_needing_dns.copied());
@@ -74,7 +74,7 @@ pub fn set_agent_as_first_nameserver(
     let Some(server) =
         sorted_records.iter().find_map(|record| find_usable_netpipe_nameserver(ctx, record))
     else {
-        return set_network_servers(ctx, starting, records);
+        return write_network_dns_to_resolv_conf(ctx, starting, records);
     };
 
     // A server was found, so there is a record. All records have the same network namespace.
@@ -95,7 +95,11 @@ pub fn set_agent_as_first_nameserver(
 }
 
 /// Gives the `--dns` servers of its network to a container that does not query netpipe's server.
-fn set_network_servers(ctx: &Context, starting: &StartingContainer, records: &[&AttachmentRecord]) {
+fn write_network_dns_to_resolv_conf(
+    ctx: &Context,
+    starting: &StartingContainer,
+    records: &[&AttachmentRecord],
+) {
     let has_servers = |record: &&&AttachmentRecord| !record.network_dns_servers().is_empty();
     let Some(record) = records.iter().find(has_servers) else {
         return;
@@ -105,7 +109,7 @@ fn set_network_servers(ctx: &Context, starting: &StartingContainer, records: &[&
     }
     if starting.uses_docker_dns {
         if !is_disabled_by_label(&starting.container.labels) {
-            network_dns::answer_in_place_of_docker(ctx, record, starting.container.pid);
+            network_dns::take_over_docker_embedded_dns(ctx, record, starting.container.pid);
         }
         return;
     }

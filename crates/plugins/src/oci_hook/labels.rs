@@ -182,9 +182,9 @@ pub(super) fn add_services_and_ports_to_requests(
     // leave through the link on which the request arrived.
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
     let mut served_links = list_links_from_engine(ctx, starting)?;
-    let mut new_links = order_by_preference(ctx, requests)?;
+    let mut new_links = order_links_for_service_assignment(ctx, requests)?;
     for link in &mut new_links {
-        link.take_share(offer, &served_links, is_multihomed)?;
+        link.assign_fitting_services_and_ports(offer, &served_links, is_multihomed)?;
         served_links.push(OtherContainerLink::from_request(link.request, &link.network));
     }
 
@@ -213,7 +213,7 @@ pub(super) fn add_services_and_ports_to_requests(
 fn may_docker_connect_a_link(ctx: &Context) -> Result<bool> {
     let registry = ctx.registry()?;
     for docker in registry.docker_networks()? {
-        let Some(name) = docker.unmanaged_mirror_of() else {
+        let Some(name) = docker.mirrored_unmanaged_network_name() else {
             return Ok(true);
         };
         if registry.network(&name)?.is_some_and(|spec| spec.is_managed()) {
@@ -231,13 +231,14 @@ struct NewLink<'a> {
 impl NewLink<'_> {
     /// Takes the services and ports of `offer` that fit this link's network, and that none of
     /// `served_links` has.
-    fn take_share(
+    fn assign_fitting_services_and_ports(
         &mut self,
         offer: &ServiceExposureLabels,
         served_links: &[OtherContainerLink],
         is_multihomed: bool,
     ) -> Result<()> {
-        let share = service_labels::select_for_link(offer, &self.network, served_links);
+        let share =
+            service_labels::select_label_services_and_ports(offer, &self.network, served_links);
         // The label's services do not override a `--service` option on this link, or a backend that
         // another of the container's links already provides for this network.
         if self.request.services.is_empty()
@@ -275,7 +276,7 @@ fn list_links_from_engine(
 
 /// Pairs each request with its network, in the order in which the links get to take the labels'
 /// services and ports.
-fn order_by_preference<'a>(
+fn order_links_for_service_assignment<'a>(
     ctx: &Context,
     requests: &'a mut [AttachRequest],
 ) -> Result<Vec<NewLink<'a>>> {

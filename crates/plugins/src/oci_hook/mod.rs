@@ -135,11 +135,11 @@ fn run_attach_operation(
     let _ = recount_networks_without_own_links(&ctx, &mut starting);
     let starting = Rc::new(starting);
 
-    let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
+    let ctx = ctx.clone_with_request_origin(RequestOrigin::Hook(Rc::clone(&starting)));
     let outcome = ctx.retry_after_store_outage(|ctx| {
         attach_requested_links(ctx, &starting, labels, triggering_network)
     });
-    ctx.finish_request(warn, outcome)
+    ctx.refresh_local_copy_and_print_warnings(warn, outcome)
 }
 
 /// Runs the background process that the hook leaves behind to edit a container's resolv.conf.
@@ -187,7 +187,7 @@ fn recount_networks_without_own_links(
     let mut attachments = ctx.registry()?.attachments_of_target(&target)?;
     attachments
         .retain(|record| record.engine_network.is_none() && record.is_in_netns(boot_id, cookie));
-    starting.recount_networks_excluding(&Vec::from_iter(
+    starting.update_network_count_from_interfaces(&Vec::from_iter(
         attachments.iter().map(|record| record.owner.ifname.as_str()),
     ));
     Ok(())
@@ -201,12 +201,13 @@ fn attach_requested_links(
 ) -> Result<Vec<AttachOutcome>> {
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.build_attach_requests(ctx, &target)?;
-    let networks = list_device_networks(starting, triggering_network);
+    let networks = list_networks_from_device_flags(starting, triggering_network);
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
 
     default_bridge::reject_tenant_beside_default_bridge(ctx, starting, &requests)?;
 
-    let mut outcomes = attach_with_offer(ctx, starting, labels, &target, requests)?;
+    let mut outcomes =
+        attach_with_label_services_and_ports(ctx, starting, labels, &target, requests)?;
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
     }
@@ -215,13 +216,17 @@ fn attach_requested_links(
     crate::oci_hook::dns::set_agent_as_first_nameserver(ctx, starting, &records);
     if requests_discovery_api_access(&starting.container.labels) {
         for record in &records {
-            crate::discovery_client::grant_api_access_or_warn(ctx, &starting.container.id, record);
+            crate::discovery_client::enable_discovery_api_or_warn(
+                ctx,
+                &starting.container.id,
+                record,
+            );
         }
     }
     Ok(outcomes)
 }
 
-fn list_device_networks(
+fn list_networks_from_device_flags(
     starting: &StartingContainer,
     triggering_network: Option<&NetworkName>,
 ) -> Vec<String> {
@@ -232,7 +237,7 @@ fn list_device_networks(
     networks
 }
 
-fn attach_with_offer(
+fn attach_with_label_services_and_ports(
     ctx: &Context,
     starting: &StartingContainer,
     labels: &OciHookLabels<'_>,

@@ -20,7 +20,7 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
     let kept_owners = list_owners_to_keep_and_warn(ctx, &registry)?;
 
     let in_any_network = None;
-    for result in registry.used_address_results(in_any_network)? {
+    for result in registry.list_used_addresses_with_decode_errors(in_any_network)? {
         ctx.interrupt.fail_if_interrupted()?;
         let (network, ip, address_record) = match result {
             Ok(entry) => entry,
@@ -44,7 +44,7 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
                 format!("address {ip} of {network}: freed, its attachment no longer exists");
             let freed =
                 free_address_of_missing_attachment(ctx, &registry, &network, ip, &attachment_id);
-            report.add_outcome(description, freed);
+            report.record_prune_action_or_error(description, freed);
         }
     }
     Ok(())
@@ -79,7 +79,7 @@ fn free_stale_host_link_address(
     let address = HostAddress { owner: link_id, ip };
     let free_if_stale = true;
     let freed = registry.find_or_free_stale_address(&address, free_if_stale);
-    report.add_outcome(description, freed);
+    report.record_prune_action_or_error(description, freed);
 }
 
 /// Frees an attachment's address under its target's lock, unless the attachment has a record that

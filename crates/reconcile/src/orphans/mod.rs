@@ -23,7 +23,7 @@ use crate::object::PruneReport;
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::locks::TargetLock;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::bridge_record;
@@ -34,7 +34,7 @@ use netpipe_registry::nic_link::{auto_vlan_owner_mark, host_shim_owner_mark};
 use netpipe_registry::record::{
     AttachmentRecord, auto_bridge_owner_mark, format_owner_mark, mark_may_be_truncated,
 };
-use netpipe_registry::tunnel::parse_name_from_mark;
+use netpipe_registry::tunnel::parse_tunnel_name_from_owner_mark;
 use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_and_truncate};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
@@ -70,14 +70,14 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
             CandidateKind::AutoVlan => candidate.delete_unused_vlan(&mut netlink),
             CandidateKind::Shim => candidate.delete_unused_shim(&mut netlink),
             CandidateKind::ReturnedNic { owner, original_name } => {
-                candidate.restore_nic(&mut netlink, owner, host_link, original_name)
+                candidate.restore_original_nic_name(&mut netlink, owner, host_link, original_name)
             }
             CandidateKind::AttachmentPort { owner } => {
                 let master = find_master(&host_links, host_link);
                 candidate.delete_port(&mut netlink, owner, host_link, master, force)
             }
         };
-        report.add_outcome(description, outcome);
+        report.record_prune_action_or_error(description, outcome);
     }
     Ok(())
 }
@@ -157,7 +157,7 @@ impl LinkClassifier {
         }
         let bridge_mark = self.auto_bridge_mark.as_str();
         let is_half_created =
-            link.is_bridge() && link.is_unmarked_in_creation_group(Some(bridge_mark));
+            link.is_bridge() && link.is_own_link_still_lacking_alias(Some(bridge_mark));
         is_half_created.then_some(bridge_mark)
     }
 
@@ -183,7 +183,7 @@ impl LinkClassifier {
         }
 
         // Tunnels are left to `remove_orphan_tunnels`.
-        let is_tunnel = parse_name_from_mark(owner).is_some();
+        let is_tunnel = parse_tunnel_name_from_owner_mark(owner).is_some();
         if is_tunnel {
             return None;
         }
@@ -307,7 +307,7 @@ impl<'a> OrphanCandidate<'a> {
     ) -> Result<bool> {
         // Locking fails if the mark names no target. That is reported even for a port that is kept.
         let _target_lock = self.lock_target(owner)?;
-        let _bridge_lock = self.lock_parent(master)?;
+        let _bridge_lock = self.lock_parent_bridge_or_nic(master)?;
 
         // The other end is in a live namespace, so a container may be using the link.
         if stray_links::is_cross_netns_veth(port) && !force {
@@ -322,7 +322,7 @@ impl<'a> OrphanCandidate<'a> {
 
     /// Restores the original name of a NIC that has returned from a target and has no record. Its
     /// other original properties are unknown.
-    fn restore_nic(
+    fn restore_original_nic_name(
         &self,
         netlink: &mut NetlinkSocket,
         owner: &str,
@@ -406,7 +406,7 @@ impl<'a> OrphanCandidate<'a> {
         }
 
         let parent = find_parent_link(netlink, self.name)?;
-        let _lock = self.lock_parent(parent.as_ref())?;
+        let _lock = self.lock_parent_bridge_or_nic(parent.as_ref())?;
         // Check again under the lock, because a container may have been attached in the meantime.
         if is_shim_needed(self.ctx, self.name)? {
             return Ok(false);
@@ -416,7 +416,7 @@ impl<'a> OrphanCandidate<'a> {
 
     /// Locks the bridge or NIC that the link sits on. Returns `None` if there is none, or if its
     /// name is not a valid `IfName`.
-    fn lock_parent(&self, parent: Option<&Link>) -> Result<Option<FileLock>> {
+    fn lock_parent_bridge_or_nic(&self, parent: Option<&Link>) -> Result<Option<FileLock>> {
         let Some(parent) = parent else {
             return Ok(None);
         };
@@ -512,7 +512,7 @@ pub fn run_step_without_rollback(
     netlink: &mut NetlinkSocket,
     step: Step,
 ) -> Result<()> {
-    first_failed_step_error(
+    fail_with_first_step_error(
         Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]),
     )
 }

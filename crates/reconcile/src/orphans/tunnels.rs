@@ -19,10 +19,13 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneRepor
 
         let removed =
             name.parse().and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
-        report.add_outcome(format!("link {name}: removed, it has no record"), removed);
+        report.record_prune_action_or_error(
+            format!("link {name}: removed, it has no record"),
+            removed,
+        );
     }
 
-    if tunnel::is_table_outdated(ctx)? {
+    if tunnel::is_tunnel_nftables_table_outdated(ctx)? {
         tunnel_firewall::sync_table(ctx)?;
     }
     Ok(())
@@ -40,5 +43,6 @@ fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
     let mut sibling_ports = host_links.iter().filter(|link| link.master == host_link.master);
     let has_container_sibling =
         host_link.master.is_some() && sibling_ports.any(stray_links::is_cross_netns_veth);
-    Ok(has_container_sibling || !other_netns::find_upper_links(host_link.index)?.is_empty())
+    Ok(has_container_sibling
+        || !other_netns::find_child_links_in_other_netns(host_link.index)?.is_empty())
 }

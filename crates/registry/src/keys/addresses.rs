@@ -12,7 +12,7 @@ pub fn all_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", ""])
 }
 
-pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
+pub fn network_addresses_key_prefix(network: &NetworkName) -> Vec<u8> {
     build_key(["addresses", network.as_str(), ""])
 }
 
@@ -21,7 +21,7 @@ pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
 ///
 /// For `10.1.16.0/20`, the prefix ends in `10.1.`, so it can cover addresses outside the subnet as
 /// well.
-pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
+pub fn subnet_addresses_key_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
     // Leave out the last octet or group, because no separator follows it.
     const MAX_IPV4_OCTETS: usize = 3;
     const MAX_IPV6_GROUPS: usize = 7;
@@ -65,7 +65,7 @@ pub fn host_own_interface_ip_key(
 
 /// Returns the key range that covers an [`address_key`] and each [`host_own_interface_ip_key`]
 /// below it. The range ends at the key followed by `0`, which is the byte after `/`.
-pub fn owners_of_one_ip_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
+pub fn key_range_for_owners_of_ip(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
     let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();
     (first, end)

@@ -78,7 +78,7 @@ pub fn host_last_write_key(host: &str) -> Vec<u8> {
 
 /// Returns the key that a host updates in place of `host_last_write_key` when it writes something
 /// other than records, such as its agent's key or a query to other hosts.
-pub fn agent_last_write_key(host: &str) -> Vec<u8> {
+pub fn host_last_non_record_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "agent"])
 }
 
@@ -106,13 +106,13 @@ pub fn is_outgoing_host_query_key(key: &[u8]) -> bool {
 
 /// Returns the key of a host's last response to a query about denied traffic (see
 /// [`outgoing_host_query_key`]).
-pub fn query_response_key(host: &str) -> Vec<u8> {
+pub fn denied_traffic_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "answer"])
 }
 
 /// Returns the key of a host's last response to a query about its backends (see
 /// [`outgoing_host_query_key`]).
-pub fn backends_response_key(host: &str) -> Vec<u8> {
+pub fn backends_query_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "report"])
 }
 
@@ -132,7 +132,7 @@ pub fn applied_revisions_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "applied"])
 }
 
-pub fn parse_applied_key_host(key: &[u8]) -> Option<String> {
+pub fn parse_host_from_applied_revisions_key(key: &[u8]) -> Option<String> {
     let [host, kind] = split_key(key, "marks")?;
     (kind == "applied").then_some(host)
 }
@@ -209,7 +209,7 @@ pub fn is_index_key(key: &[u8]) -> bool {
 
 /// Extracts the host name that follows `prefix` in `key`. Also returns the prefix of all of that
 /// host's keys under `prefix`.
-pub fn parse_host_name_and_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
+pub fn parse_host_name_and_its_key_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     let rest = key.strip_prefix(prefix)?;
     let part = rest.split(|byte| *byte == b'/').next()?;
     let host = unescape_key_part(std::str::from_utf8(part).ok()?);
@@ -256,7 +256,7 @@ pub fn fabric_prefix() -> Vec<u8> {
 
 /// Extracts the kind and the host from a [`node_enrolment_key`] or a [`vtep_key`]. Other two-part
 /// keys under `fabric` match too, so the caller must check the kind.
-pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
+pub fn parse_kind_and_host_from_fabric_key(key: &[u8]) -> Option<(String, String)> {
     split_key::<2>(key, "fabric").map(Into::into)
 }
 
@@ -401,7 +401,7 @@ pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
     split_key::<4>(key, "users").is_some_and(|[_, key_link, ..]| key_link == link.as_str())
 }
 
-pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
+pub fn parse_attachment_from_link_user_key(key: &[u8]) -> Option<AttachmentId> {
     let [host, _, target, ifname] = split_key(key, "users")?;
     parts_to_attachment_id([host, target, ifname])
 }
@@ -480,7 +480,7 @@ pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
     build_key(["compose", host, project.as_str(), COMPOSE_HOOKS_KEY_PART])
 }
 
-pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
+pub fn parse_project_from_compose_hooks_key(host: &str, key: &[u8]) -> Option<ComposeName> {
     let [key_host, project, service] = split_key(key, "compose")?;
     if key_host != host || service != COMPOSE_HOOKS_KEY_PART {
         return None;
@@ -525,24 +525,24 @@ pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
 const NAME_CLAIMS_KEY_PART: &str = ":names";
 
 /// Returns a prefix that covers all hosts' claims, and other keys too.
-pub fn all_name_claims_prefix() -> Vec<u8> {
+pub fn all_dns_name_claims_key_prefix() -> Vec<u8> {
     all_veth_peers_prefix()
 }
 
-pub fn host_name_claims_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_dns_name_claims_prefix(host: &str) -> Vec<u8> {
     build_key(["peers", host, NAME_CLAIMS_KEY_PART, ""])
 }
 
-pub fn name_claim_key(host: &str, network: &NetworkName, name: &str) -> Vec<u8> {
+pub fn dns_name_claim_key(host: &str, network: &NetworkName, name: &str) -> Vec<u8> {
     build_key(["peers", host, NAME_CLAIMS_KEY_PART, network.as_str(), name])
 }
 
 /// No network's name starts with a colon, so this key is no claim.
-pub fn name_adoption_key(host: &str, engine: &str) -> Vec<u8> {
+pub fn dns_names_adopted_marker_key(host: &str, engine: &str) -> Vec<u8> {
     build_key(["peers", host, NAME_CLAIMS_KEY_PART, ":adopted", engine])
 }
 
-pub fn parse_name_claim_network(key: &[u8]) -> Option<NetworkName> {
+pub fn parse_network_from_dns_claim_key(key: &[u8]) -> Option<NetworkName> {
     let [_, kind, network, _] = split_key(key, "peers")?;
     network.parse().ok().filter(|_| kind == NAME_CLAIMS_KEY_PART)
 }
@@ -551,8 +551,9 @@ pub fn parse_name_claim_network(key: &[u8]) -> Option<NetworkName> {
 mod tests {
     use super::{
         address_key, attachment_key, link_user_key, one_host_attachments_prefix,
-        parse_attachment_id, parse_host_name_and_prefix, parse_link_user, parse_network_and_ip,
-        per_host_kind_prefixes, target_attachments_prefix,
+        parse_attachment_from_link_user_key, parse_attachment_id,
+        parse_host_name_and_its_key_prefix, parse_network_and_ip, per_host_kind_prefixes,
+        target_attachments_prefix,
     };
     use crate::record::AttachmentId;
 
@@ -569,7 +570,7 @@ mod tests {
         assert_eq!(parse_attachment_id(key.as_bytes()).as_ref(), Some(&owner));
 
         let user = link_user_key(&owner, &"nic0.10".parse().unwrap());
-        assert_eq!(parse_link_user(&user), Some(owner));
+        assert_eq!(parse_attachment_from_link_user_key(&user), Some(owner));
         assert_eq!(parse_attachment_id(format!("{key}/x").as_bytes()), None);
     }
 
@@ -577,11 +578,11 @@ mod tests {
     fn a_host_is_read_from_any_of_its_keys() {
         let [attachments, ..] = per_host_kind_prefixes();
         let key = target_attachments_prefix("a/b", &"web".parse().unwrap());
-        let (host, host_prefix) = parse_host_name_and_prefix(&attachments, &key).unwrap();
+        let (host, host_prefix) = parse_host_name_and_its_key_prefix(&attachments, &key).unwrap();
 
         assert_eq!(host, "a/b");
         assert_eq!(host_prefix, one_host_attachments_prefix(&host));
-        assert_eq!(parse_host_name_and_prefix(&attachments, b"/other/key"), None);
+        assert_eq!(parse_host_name_and_its_key_prefix(&attachments, b"/other/key"), None);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub type BridgeReports = BTreeMap<String, BridgeReport>;
 
 /// Two users' bridges may be joined by a trunk. One cannot, and is outvoted if the fabric may be
 /// connecting two other hosts.
-fn choose_carrier(reports: &BridgeReports) -> CarriedBy {
+fn choose_fabric_or_trunk_from_bridge_reports(reports: &BridgeReports) -> CarriedBy {
     let count = |kind| reports.values().filter(|report| **report == kind).count();
     let automatic = count(BridgeReport::Automatic);
     match count(BridgeReport::OfUser) {
@@ -43,14 +43,14 @@ fn choose_carrier(reports: &BridgeReports) -> CarriedBy {
 
 impl Registry<'_> {
     /// Returns whether the network's carrier depends on a report that this host has yet to make.
-    pub fn awaits_bridge_report(&self, record: &NetworkRecord) -> bool {
+    pub fn awaits_this_hosts_vlan_bridge_report(&self, record: &NetworkRecord) -> bool {
         record.spec.is_tenant_vlan()
             && (record.spec.carried_by.is_none()
                 || record.bridge_reports.get(self.host) == Some(&BridgeReport::Awaited))
     }
 
     /// Returns `record` with this host's report, and the carrier that follows. Writes nothing.
-    pub fn with_bridge_report(
+    pub fn network_with_this_hosts_bridge_report(
         &self,
         record: &NetworkRecord,
         report: BridgeReport,
@@ -68,7 +68,8 @@ impl Registry<'_> {
         }
 
         record.bridge_reports.insert(self.host.into(), report);
-        record.spec.carried_by = Some(choose_carrier(&record.bridge_reports));
+        record.spec.carried_by =
+            Some(choose_fabric_or_trunk_from_bridge_reports(&record.bridge_reports));
         Ok(record)
     }
 }
@@ -76,7 +77,7 @@ impl Registry<'_> {
 impl NetworkRecord {
     /// 0.6.0 carries a VLAN on any bridge if it has `layer2`, and on none if it has no `segment`. A
     /// network that 0.6.0 has added gains no `layer2`, so that its files and hooks still match there.
-    pub(crate) fn to_stored_carrier(&self) -> Cow<'_, Self> {
+    pub(crate) fn with_vlan_carrier_in_legacy_format(&self) -> Cow<'_, Self> {
         let mut stored = Cow::Borrowed(self);
         if self.spec.carried_by == Some(CarriedBy::Fabric) && self.bridge_reports.is_empty() {
             stored.to_mut().spec.layer2 = true;
@@ -117,12 +118,12 @@ mod tests {
         let kv = LocalKv::open(dir.path()).unwrap();
         let registry = Registry::new(&kv, "h1");
         let old = decode_vlan("");
-        assert!(registry.awaits_bridge_report(&old));
+        assert!(registry.awaits_this_hosts_vlan_bridge_report(&old));
 
         for (report, carrier) in [(Automatic, CarriedBy::Fabric), (OfUser, CarriedBy::Trunk)] {
-            let record = registry.with_bridge_report(&old, report).unwrap();
+            let record = registry.network_with_this_hosts_bridge_report(&old, report).unwrap();
             assert_eq!(record.spec.carried_by, Some(carrier));
-            assert!(!registry.awaits_bridge_report(&record));
+            assert!(!registry.awaits_this_hosts_vlan_bridge_report(&record));
             assert!(!is_stored_with_layer2(&record));
             assert_eq!(record.segment, old.segment);
         }
@@ -134,7 +135,8 @@ mod tests {
         for number in 0..KINDS.len().pow(4) {
             let hosts = [1, 4, 16, 64].map(|place| KINDS[number / place % KINDS.len()]);
             let names = ["h1", "h2", "h3", "h4"].map(String::from);
-            let carrier = choose_carrier(&names.into_iter().zip(hosts).collect());
+            let carrier =
+                choose_fabric_or_trunk_from_bridge_reports(&names.into_iter().zip(hosts).collect());
 
             let count = |kind| hosts.iter().filter(|host| **host == kind).count();
             // An awaited host still runs 0.6.0, and may be one that the fabric connects.

@@ -60,7 +60,7 @@ impl Registry<'_> {
         Ok(note.and_then(|note| note.topology))
     }
 
-    pub fn adopt_ovs_tunnel(&self, record: &TunnelRecord) -> Result<()> {
+    pub fn create_record_for_legacy_ovs_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         self.insert_record(record)?;
         match self.get_record::<BridgeRecord>(&keys::bridge_key(self.host, &record.name))? {
             Some(note) => self.delete_record(&note),

@@ -46,14 +46,14 @@ fn count_finished_steps(marker_path: &Path, store_name: &str) -> Option<usize> {
 }
 
 /// Makes all steps pending again, for a store that may have got old records.
-pub fn reset_steps(state_dir: &Path) {
+pub fn mark_all_migration_steps_pending(state_dir: &Path) {
     // A read-only state directory must not stop the recovery of a store.
     let _ = fs::remove_file(state_dir.join(MARKER_FILE));
 }
 
 /// Runs all steps on records that are about to be written back to a store.
-pub fn run_steps_on_records(records: &mut KeyValueMap) -> Result<()> {
-    STEPS.iter().try_for_each(|step| step.run_on_map(records))
+pub fn migrate_records_in_memory(records: &mut KeyValueMap) -> Result<()> {
+    STEPS.iter().try_for_each(|step| step.apply_step_to_in_memory_records(records))
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
         assert!(adds_entry("h1"));
         assert!(!adds_entry("h1"));
 
-        reset_steps(dir.path());
+        mark_all_migration_steps_pending(dir.path());
         assert!(adds_entry("h1"));
 
         let shared = "h1 http://192.0.2.1:2379 /";
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn records_outside_a_store_get_the_same_entries() {
         let mut records = KeyValueMap::from([(BRIDGE_KEY.to_vec(), BRIDGE.to_vec())]);
-        run_steps_on_records(&mut records).unwrap();
+        migrate_records_in_memory(&mut records).unwrap();
         assert_eq!(Vec::from_iter(records.keys()), [ENTRY_KEY, BRIDGE_KEY]);
     }
 }

@@ -18,7 +18,7 @@ pub(super) const STEPS: &[MigrationStep] = &[MigrationStep {
         keys::all_nic_ports_prefix,
         keys::every_host_tunnels_prefix,
     ],
-    plan_writes: plan_address_entries,
+    plan_writes: plan_entries_for_host_link_addresses,
 }];
 
 pub(super) struct MigrationStep {
@@ -55,7 +55,7 @@ impl MigrationStep {
         Ok(())
     }
 
-    pub(super) fn run_on_map(&self, records: &mut KeyValueMap) -> Result<()> {
+    pub(super) fn apply_step_to_in_memory_records(&self, records: &mut KeyValueMap) -> Result<()> {
         let prefixes = Vec::from_iter(self.prefixes.iter().map(|prefix| prefix()));
         let mut writes = KeyValueMap::new();
         for (key, value) in records.iter() {
@@ -74,7 +74,7 @@ impl MigrationStep {
 
 /// Step 1: before 0.2.0, the addresses of bridges, ports and tunnels had no entries, and would look
 /// free. Every owner keeps its address, and `check` reports a conflict.
-fn plan_address_entries(record: &KeyValue) -> Result<KeyValueMap> {
+fn plan_entries_for_host_link_addresses(record: &KeyValue) -> Result<KeyValueMap> {
     ips_in_bridge_port_or_tunnel_record(record)
         .iter()
         .map(|address| Ok((address.key(), encode(&address.to_address_record())?)))

@@ -9,7 +9,7 @@ mod port_claims;
 mod republish;
 mod store;
 
-pub use crate::query::may_be_service_backend;
+pub use crate::query::raw_json_may_be_service_backend;
 pub use catalog::{BackendState, ServiceCatalog, ServiceCatalogEntry};
 pub use port_claims::FabricPortClaims;
 pub use store::{BackendsByService, ServiceId};
@@ -57,7 +57,7 @@ pub struct BackendRecord {
 impl BackendRecord {
     /// Creates a healthy backend of the named services, whose addresses are not known yet. Returns
     /// `None` if `names` is empty.
-    pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
+    pub fn new_backend_of_services(names: &[ServiceName]) -> Option<Self> {
         let unclaimed_service =
             |name: &ServiceName| ServiceMembership { name: name.clone(), addresses: Vec::new() };
         (!names.is_empty()).then(|| Self {
@@ -87,7 +87,7 @@ impl AttachmentRecord {
     /// Makes the attachment a backend of exactly these services. Keeps its health, and the
     /// addresses of services that it already has.
     pub fn set_services(&mut self, names: &[ServiceName]) {
-        let Some(mut backend) = BackendRecord::from_service_names(names) else {
+        let Some(mut backend) = BackendRecord::new_backend_of_services(names) else {
             self.backend = None;
             return;
         };
@@ -118,7 +118,7 @@ impl AttachmentRecord {
 
     /// Returns the service whose backends share the attachment's published ports, which is its
     /// first service.
-    pub fn published_ports_service(&self) -> Option<&ServiceName> {
+    pub fn service_owning_published_ports(&self) -> Option<&ServiceName> {
         self.services().next().map(|service| &service.name)
     }
 }

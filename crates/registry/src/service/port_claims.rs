@@ -32,11 +32,16 @@ impl FabricPortClaims {
 
     /// Returns the claims that these attachments request, ignoring attachments that are being
     /// detached. If two services request the same port, the first gets it.
-    pub fn from_backends<'r>(records: impl IntoIterator<Item = &'r AttachmentRecord>) -> Self {
+    pub fn port_claims_of_backends<'r>(
+        records: impl IntoIterator<Item = &'r AttachmentRecord>,
+    ) -> Self {
         let mut claims = Self::default();
         for record in records.into_iter().filter(|record| !record.detaching) {
-            if let Some(service) = record.published_ports_service_id() {
-                claims.add_unclaimed(Self::from_published_ports(&service, &record.publish));
+            if let Some(service) = record.id_of_service_owning_published_ports() {
+                claims.merge_claims_for_unclaimed_ports(Self::from_published_ports(
+                    &service,
+                    &record.publish,
+                ));
             }
         }
         claims
@@ -81,7 +86,7 @@ impl FabricPortClaims {
         FabricPortsRecord { version: RECORD_VERSION, ports }
     }
 
-    pub fn add_unclaimed(&mut self, other: Self) {
+    pub fn merge_claims_for_unclaimed_ports(&mut self, other: Self) {
         for (port, service) in other.0 {
             self.0.entry(port).or_insert(service);
         }
@@ -112,8 +117,8 @@ impl FabricPortClaims {
 impl AttachmentRecord {
     /// Returns the tenant and name of the service whose backends share the attachment's published
     /// ports.
-    pub fn published_ports_service_id(&self) -> Option<ServiceId> {
-        self.tenant.clone().zip(self.published_ports_service().cloned())
+    pub fn id_of_service_owning_published_ports(&self) -> Option<ServiceId> {
+        self.tenant.clone().zip(self.service_owning_published_ports().cloned())
     }
 
     pub fn has_fabric_ports(&self) -> bool {
@@ -126,7 +131,7 @@ impl Registry<'_> {
     pub fn read_port_claims(&self) -> Result<(FabricPortClaims, Compare)> {
         let key = keys::fabric_ports_key();
         let Some(pair) = self.kv.get(&key)? else {
-            return Ok((FabricPortClaims::default(), Compare::key_missing(key)));
+            return Ok((FabricPortClaims::default(), Compare::key_missing_txn_guard(key)));
         };
         let claims = FabricPortClaims::from_record(&decode(&key, &pair.value)?);
         Ok((claims, Compare::value_equals(key, pair.value)))
@@ -134,7 +139,7 @@ impl Registry<'_> {
 
     /// Stores `claims`. Returns `false` if the comparison `unchanged` fails, because another
     /// process changed the claims after they were read.
-    pub fn replace_port_claims(
+    pub fn replace_port_claims_if_unchanged(
         &self,
         unchanged: Compare,
         claims: &FabricPortClaims,
@@ -162,7 +167,10 @@ mod tests {
     #[test]
     fn the_record_joins_consecutive_ports_of_one_service() {
         let mut claims = parse_claims("api", "fabric:80-81:80-81 fabric:82:9 fabric:83:9/udp 84:9");
-        claims.add_unclaimed(parse_claims("web", "fabric:82-83:82-83 fabric:65535:1"));
+        claims.merge_claims_for_unclaimed_ports(parse_claims(
+            "web",
+            "fabric:82-83:82-83 fabric:65535:1",
+        ));
 
         let record = claims.to_record();
         let ranges = record

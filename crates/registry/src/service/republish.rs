@@ -34,7 +34,7 @@ type AddressesByService = BTreeMap<ServiceId, Vec<IpAddr>>;
 struct SnapshotServices {
     /// The services of the host's own backends.
     of_backends: AddressesByService,
-    /// The snapshot's service records. Empty unless `has_lost_changes` holds.
+    /// The snapshot's service records. Empty unless `can_local_copy_restore_lost_changes` holds.
     recorded: AddressesByService,
 }
 
@@ -44,7 +44,7 @@ impl SnapshotServices {
     fn collect(snapshot: &LocalRecordSnapshot<'_>) -> Self {
         let mut services = Self::default();
         for (key, value) in snapshot.pairs {
-            if has_lost_changes(snapshot)
+            if can_local_copy_restore_lost_changes(snapshot)
                 && let Some(id) = keys::parse_tenant_and_service_name(key)
             {
                 if let Ok(record) = decode::<ServiceRecord>(key, value) {
@@ -60,7 +60,7 @@ impl SnapshotServices {
 
     /// Returns whether `stored` has the name or an address of a service of the host's backends, but
     /// is not that service.
-    fn conflict_with(&self, stored: &StoredService) -> bool {
+    fn conflicts_with_stored_service(&self, stored: &StoredService) -> bool {
         self.of_backends.iter().any(|(id, addresses)| stored.conflicts_with(id, addresses))
     }
 }
@@ -70,7 +70,7 @@ impl SnapshotServices {
 ///
 /// After a restore from a backup, that is so if the snapshot is newer than the backup. After any
 /// other loss, it is so if the snapshot is complete.
-fn has_lost_changes(snapshot: &LocalRecordSnapshot<'_>) -> bool {
+fn can_local_copy_restore_lost_changes(snapshot: &LocalRecordSnapshot<'_>) -> bool {
     match snapshot.restored {
         Some(backup) => backup.is_outdated,
         None => snapshot.is_complete,
@@ -93,13 +93,15 @@ impl Registry<'_> {
         // A stored service from before the data loss gives way to the services of this host's backends.
         let is_superseded = |stored: &StoredService| {
             let predates_data_loss = stored.revision <= snapshot.position;
-            has_lost_changes(snapshot) && predates_data_loss && services.conflict_with(stored)
+            can_local_copy_restore_lost_changes(snapshot)
+                && predates_data_loss
+                && services.conflicts_with_stored_service(stored)
         };
         // Remove first, so that the names and addresses are free for the services that are added
         // below.
-        let mut change_count = self.remove_displaced_services(is_superseded)?;
-        if has_lost_changes(snapshot) {
-            change_count += self.republish_drains(snapshot)?;
+        let mut change_count = self.delete_invalid_or_superseded_services(is_superseded)?;
+        if can_local_copy_restore_lost_changes(snapshot) {
+            change_count += self.republish_host_drain_records(snapshot)?;
         }
         change_count += self.add_missing_services(services)?;
         Ok(change_count)
@@ -111,7 +113,7 @@ impl Registry<'_> {
             return Ok(0);
         }
 
-        let networks = self.readable_networks()?;
+        let networks = self.list_decodable_networks()?;
         let stored_services = self.services()?;
         let mut added_count = 0;
         // The services of this host's backends go first, so they win if the snapshot's service
@@ -130,7 +132,7 @@ impl Registry<'_> {
 
     /// Republishes this host's drain, or the end of that drain. Also republishes the drains of
     /// enrolled hosts whose agents are not running yet, and so cannot do it themselves.
-    fn republish_drains(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
+    fn republish_host_drain_records(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
         let this_host_key = keys::drained_host_key(snapshot.host);
         let mut ops = Vec::new();
         // Put back the snapshot's drains that the store lacks. A host whose agent is running is
@@ -139,7 +141,8 @@ impl Registry<'_> {
             let Some(host) = keys::parse_drained_host(key) else {
                 continue;
             };
-            let may_republish = *key == this_host_key || self.is_enrolled_without_agent(&host)?;
+            let may_republish =
+                *key == this_host_key || self.is_fabric_host_without_running_agent(&host)?;
             if may_republish && self.kv.get(key)?.is_none() {
                 ops.push(Op::put(key.clone(), value.clone()));
             }
@@ -159,7 +162,7 @@ impl Registry<'_> {
         Ok(ops.len())
     }
 
-    fn is_enrolled_without_agent(&self, host: &str) -> Result<bool> {
+    fn is_fabric_host_without_running_agent(&self, host: &str) -> Result<bool> {
         Ok(self.kv.get(&keys::running_agent_key(host))?.is_none()
             && self.kv.get(&keys::node_enrolment_key(host))?.is_some())
     }
@@ -170,18 +173,18 @@ impl Registry<'_> {
     /// A service has lost its place if its network no longer fits it, or if its addresses are no
     /// longer reserved for it alone. That happens when a returning host brings back a container
     /// with the service's address, whose packets the service could then intercept.
-    fn remove_displaced_services(
+    fn delete_invalid_or_superseded_services(
         &self,
         is_superseded: impl Fn(&StoredService) -> bool,
     ) -> Result<usize> {
-        let services = self.stored_services()?;
+        let services = self.list_services_with_revisions()?;
         if services.is_empty() {
             return Ok(0);
         }
 
-        let networks = self.readable_networks()?;
+        let networks = self.list_decodable_networks()?;
         let used_addresses: BTreeMap<_, _> = self
-            .used_address_results(None)?
+            .list_used_addresses_with_decode_errors(None)?
             .into_iter()
             .flatten()
             .map(|(network, ip, record)| ((network, ip), record))

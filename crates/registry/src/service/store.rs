@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use super::{HostDrainRecord, ServiceRecord};
 use crate::guarded_write::DiskSyncMode;
-use crate::query::may_be_service_backend;
+use crate::query::raw_json_may_be_service_backend;
 use crate::record::{
     AddressRecord, AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode,
 };
@@ -104,7 +104,7 @@ impl Registry<'_> {
 
     /// Returns the readable services like `services`, but each with its revision, so that a later
     /// deletion can require the record to be unchanged.
-    pub(super) fn stored_services(&self) -> Result<Vec<StoredService>> {
+    pub(super) fn list_services_with_revisions(&self) -> Result<Vec<StoredService>> {
         let pairs = self.kv.get_prefix(&keys::services_ports_and_drains_prefix())?.into_iter();
         let services = pairs.filter_map(|pair| {
             Some(StoredService {
@@ -137,7 +137,8 @@ impl Registry<'_> {
         let response = self.kv.range(&RangeRequest::for_prefix(keys::all_attachments_prefix()))?;
 
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in response.kvs.iter().filter(|pair| may_be_service_backend(&pair.value)) {
+        for pair in response.kvs.iter().filter(|pair| raw_json_may_be_service_backend(&pair.value))
+        {
             let Ok(record) = decode::<AttachmentRecord>(&pair.key, &pair.value) else {
                 continue;
             };
@@ -155,7 +156,7 @@ impl Registry<'_> {
     pub fn add_service(&self, (tenant, name): &ServiceId, record: &ServiceRecord) -> Result<bool> {
         let key = keys::service_key(tenant, name);
         let network_exists = Compare::key_exists(keys::network_key(&record.network));
-        let mut txn = Txn::when([Compare::key_missing(key.clone()), network_exists]);
+        let mut txn = Txn::when([Compare::key_missing_txn_guard(key.clone()), network_exists]);
         txn.success.push(Op::put(key, encode(record)?));
 
         for ip in &record.addresses {
@@ -163,10 +164,10 @@ impl Registry<'_> {
             match self.read_versioned_address(&key)? {
                 // The service's reservation still exists although its record was lost, so reuse it.
                 Some(entry) if entry.record.service_name() == Some(name.as_str()) => {
-                    txn.compares.push(entry.unchanged_guard());
+                    txn.compares.push(entry.revision_unchanged_txn_guard());
                 }
                 Some(_) => return Ok(false),
-                None => txn.compares.push(Compare::key_missing(key.clone())),
+                None => txn.compares.push(Compare::key_missing_txn_guard(key.clone())),
             }
             txn.success.push(Op::put(key, encode(&AddressRecord::new_service_reservation(name))?));
         }
@@ -189,7 +190,7 @@ impl Registry<'_> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             // Find the candidates first. If there are none, the attachments of all hosts need not
             // be read.
-            let mut services = self.stored_services()?;
+            let mut services = self.list_services_with_revisions()?;
             services.retain(|service| predicate(&service.id, &service.record));
             if services.is_empty() {
                 return Ok(removed);
@@ -250,7 +251,7 @@ impl Registry<'_> {
                 if let Some(entry) = entry
                     && entry.record.service_name() == Some(name.as_str())
                 {
-                    txn.compares.push(entry.unchanged_guard());
+                    txn.compares.push(entry.revision_unchanged_txn_guard());
                     txn.success.push(entry.into_end_reservation_op()?);
                 }
             }
@@ -267,11 +268,13 @@ impl Registry<'_> {
         let claims = ServiceAddressClaims::from_pairs(&response.kvs);
 
         let mut freed = Vec::new();
-        for (network, ip, reservation) in self.used_address_results(None)?.into_iter().flatten() {
+        for (network, ip, reservation) in
+            self.list_used_addresses_with_decode_errors(None)?.into_iter().flatten()
+        {
             let Some(name) = reservation.service_name() else {
                 continue;
             };
-            if claims.may_include(name, &network, ip) {
+            if claims.may_service_own_address(name, &network, ip) {
                 continue;
             }
 
@@ -300,7 +303,7 @@ impl Registry<'_> {
             keys::services_ports_and_drains_prefix(),
             services_revision,
         );
-        let txn = Txn::when([services_unchanged, entry.unchanged_guard()])
+        let txn = Txn::when([services_unchanged, entry.revision_unchanged_txn_guard()])
             .then([entry.into_end_reservation_op()?]);
         self.commit_txn(&txn, DiskSyncMode::Now)
     }
@@ -332,7 +335,7 @@ impl ServiceAddressClaims {
     }
 
     /// Returns whether a service called `name` lists the address, or is unreadable and so may list it.
-    fn may_include(&self, name: &str, network: &NetworkName, ip: IpAddr) -> bool {
+    fn may_service_own_address(&self, name: &str, network: &NetworkName, ip: IpAddr) -> bool {
         let mut records = self.records_by_name.get(name).into_iter().flatten();
         self.unreadable_names.contains(name)
             || records.any(|record| record.network == *network && record.addresses.contains(&ip))
@@ -389,7 +392,7 @@ pub(super) mod tests {
         assert!(registry.add_service(&service_id("api"), &sample_service()).unwrap());
         assert!(!registry.add_service(&service_id("web"), &sample_service()).unwrap());
 
-        let stored = registry.stored_services().unwrap();
+        let stored = registry.list_services_with_revisions().unwrap();
         let revision = registry.backends_by_service().unwrap().revision;
         assert!(registry.reserve_attachments(&[&backend]).unwrap());
         let unchanged =

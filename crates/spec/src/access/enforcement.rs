@@ -27,12 +27,12 @@ impl NetworkSpec {
         }
     }
 
-    pub fn is_tenant_segment(&self) -> bool {
+    pub fn is_tenant_layer2_network(&self) -> bool {
         self.tenant.is_some() && self.router_bypass_reason().is_some()
     }
 
     /// Returns the hint for something that only a routed network has. `subject` is in the plural.
-    pub fn routed_network_hint(&self, subject: &str) -> String {
+    pub fn hint_to_use_routed_network(&self, subject: &str) -> String {
         let tenant = self.tenant.as_ref().map_or("TENANT", TenantName::as_str);
         let add = command!("netpipe network add NAME --tenant", tenant);
         format!("{subject} need a tenant's routed network: {add}")
@@ -44,10 +44,11 @@ impl NetworkSpec {
     /// the container's address.
     pub fn effective_outbound_list(&self, declared: Option<&OutboundList>) -> Option<OutboundList> {
         let declared = declared.map(|list| OutboundList {
-            only_narrows: list.only_narrows || self.outbound.is_some() && self.is_tenant_segment(),
+            only_narrows: list.only_narrows
+                || self.outbound.is_some() && self.is_tenant_layer2_network(),
             ..list.clone()
         });
-        OutboundList::effective_list(declared.as_ref(), self.outbound.as_ref())
+        OutboundList::override_or_intersect_access_lists(declared.as_ref(), self.outbound.as_ref())
     }
 
     pub fn effective_access_lists(&self, declared: AccessLists) -> AccessLists {
@@ -58,7 +59,10 @@ impl NetworkSpec {
     }
 
     /// Returns a warning if the network's list takes something from a container's `declared` list.
-    pub fn narrowed_list_warning(&self, declared: &AccessLists) -> Option<String> {
+    pub fn warning_if_network_narrows_outbound_list(
+        &self,
+        declared: &AccessLists,
+    ) -> Option<String> {
         let declared = declared.outbound.as_ref().filter(|list| !list.only_narrows)?;
         let effective = self.effective_outbound_list(Some(declared))?;
         (effective.to_string() != declared.to_string()).then(|| {
@@ -69,8 +73,11 @@ impl NetworkSpec {
     }
 
     /// Returns what keeps the router from knowing that a packet is from the container with `link`.
-    fn find_own_list_obstacle(&self, link: &AttachLinkOptions) -> Option<Obstacle> {
-        if !self.is_tenant_segment() {
+    fn find_obstacle_to_per_container_access_list(
+        &self,
+        link: &AttachLinkOptions,
+    ) -> Option<Obstacle> {
+        if !self.is_tenant_layer2_network() {
             return None;
         }
         let secured = AttachLinkOptions { port_security: true, ..link.clone() };
@@ -112,12 +119,18 @@ impl AccessLists {
     /// Returns these lists without those from an image that cannot hold on `link`, and so would
     /// keep the container from joining.
     #[must_use]
-    pub fn applicable_to_link(self, link: &AttachLinkOptions, network: &NetworkSpec) -> Self {
+    pub fn without_unenforceable_image_lists(
+        self,
+        link: &AttachLinkOptions,
+        network: &NetworkSpec,
+    ) -> Self {
         if network.router_bypass_reason().is_none() {
             return self;
         }
-        let mut lists = self.without_image_lists();
-        if network.tenant.is_some() && network.find_own_list_obstacle(link).is_none() {
+        let mut lists = self.without_lists_from_image_labels();
+        if network.tenant.is_some()
+            && network.find_obstacle_to_per_container_access_list(link).is_none()
+        {
             lists.outbound = self.outbound;
         }
         lists
@@ -130,7 +143,7 @@ impl AccessLists {
             return Ok(());
         };
 
-        let Self { inbound, outbound } = self.without_image_lists();
+        let Self { inbound, outbound } = self.without_lists_from_image_labels();
         let refuses_outbound = outbound.is_some() && spec.tenant.is_none();
         let list_names = match (inbound.is_some(), refuses_outbound) {
             (false, false) => return Ok(()),
@@ -143,7 +156,7 @@ impl AccessLists {
             None => "access lists",
         };
         let message = format!("{list_names} cannot be enforced: {subject} {reason}");
-        Err(Error::usage(message).with_hint(spec.routed_network_hint(needy)))
+        Err(Error::usage(message).with_hint(spec.hint_to_use_routed_network(needy)))
     }
 
     /// Fails if these lists cannot hold as the own lists of `link`. Lists that may come from an
@@ -158,8 +171,9 @@ impl AccessLists {
         };
         self.check_enforceable(&format_args!("network `{name}`"), spec)?;
 
-        if self.without_image_lists().outbound.is_some()
-            && let Some(Obstacle { reason, remedy }) = spec.find_own_list_obstacle(link)
+        if self.without_lists_from_image_labels().outbound.is_some()
+            && let Some(Obstacle { reason, remedy }) =
+                spec.find_obstacle_to_per_container_access_list(link)
         {
             let message = format!(
                 "a container's own list `out` cannot be enforced in network `{name}`: {reason}"
@@ -220,7 +234,7 @@ mod tests {
         of_image.outbound.as_mut().unwrap().only_narrows = true;
 
         let mut links = [(); 3].map(|()| AttachLinkOptions::default());
-        let kept = of_image.clone().applicable_to_link(&links[0], &spec);
+        let kept = of_image.clone().without_unenforceable_image_lists(&links[0], &spec);
         assert_eq!(kept, of_image);
 
         links[0].no_port_security = true;
@@ -229,7 +243,7 @@ mod tests {
         for link in &links {
             let network = Some((&name, &spec));
             assert!(declared.check_enforceable_on_link(link, network).is_err());
-            assert!(of_image.clone().applicable_to_link(link, &spec).is_empty());
+            assert!(of_image.clone().without_unenforceable_image_lists(link, &spec).is_empty());
         }
     }
 

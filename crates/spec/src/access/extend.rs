@@ -93,7 +93,7 @@ struct PeerNames<Name> {
 }
 
 impl<Name> PeerNames<Name> {
-    fn of_width(&self, width: NameWidth) -> &Name {
+    fn peer_name_at_specificity(&self, width: NameWidth) -> &Name {
         match width {
             NameWidth::Narrowest => &self.narrowest,
             NameWidth::Wider => &self.wider,
@@ -124,17 +124,21 @@ impl InboundList {
         let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
             BTreeMap::new();
         for &(client, traffic) in observed {
-            if is_public(client) {
-                public_clients.entry(traffic).or_default().insert(client.preferred_source());
+            if is_internet_client(client) {
+                public_clients
+                    .entry(traffic)
+                    .or_default()
+                    .insert(client.client_name_or_address_for_new_entry());
             }
         }
 
         let mut named_traffic = Vec::new();
         for &(client, traffic) in observed {
-            let peer_names = client_names(client, public_clients.get(&traffic));
+            let peer_names =
+                client_sources_narrowest_to_widest(client, public_clients.get(&traffic));
             named_traffic.push(ObservedTraffic { peer_names, traffic });
         }
-        build_narrowest_extended_list(
+        extend_list_to_allow_observed_traffic(
             self,
             &named_traffic,
             // Any inbound entry allows ping, so a ping needs no port.
@@ -147,7 +151,7 @@ impl InboundList {
 /// Adds entries for the `observed` traffic to `list`, trying ever broader entries until the list
 /// fits its size limits. `always_allowed` is the traffic, such as ping, that needs no port because
 /// any entry allows it.
-fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
+fn extend_list_to_allow_observed_traffic<Name: Ord + Clone, E: AccessEntryGrammar>(
     list: &AccessList<E>,
     observed: &[ObservedTraffic<Name>],
     always_allowed: TrafficProtocolPort,
@@ -155,9 +159,9 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
 ) -> (AccessList<E>, ListExtensionPrecision) {
     for (width, merging) in WIDENING_LEVELS {
         let new_entries =
-            build_entries(collect_required_ports(observed, always_allowed, width, merging));
+            build_entries(collect_observed_ports_by_peer(observed, always_allowed, width, merging));
         let entries = [list.entries.clone(), new_entries].concat();
-        let Some(extended) = AccessList::from_generated_entries(entries) else {
+        let Some(extended) = AccessList::list_from_entries_if_within_limits(entries) else {
             continue;
         };
         let precision = match (width, merging) {
@@ -172,7 +176,7 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
     (unextended, ListExtensionPrecision::Full)
 }
 
-fn collect_required_ports<Name: Ord + Clone>(
+fn collect_observed_ports_by_peer<Name: Ord + Clone>(
     observed: &[ObservedTraffic<Name>],
     always_allowed: TrafficProtocolPort,
     width: NameWidth,
@@ -180,7 +184,7 @@ fn collect_required_ports<Name: Ord + Clone>(
 ) -> PortsByPeer<Name> {
     let mut traffic_by_peer: BTreeMap<&Name, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
     for connection in observed {
-        let peer_name = connection.peer_names.of_width(width);
+        let peer_name = connection.peer_names.peer_name_at_specificity(width);
         // Every peer gets an item in the map, even if all of its traffic is `always_allowed`,
         // because the peer still needs an entry in the list.
         let peer_traffic = traffic_by_peer.entry(peer_name).or_default();
@@ -191,11 +195,13 @@ fn collect_required_ports<Name: Ord + Clone>(
 
     traffic_by_peer
         .into_iter()
-        .map(|(peer_name, traffic)| (peer_name.clone(), ports_required_by(&traffic, merging)))
+        .map(|(peer_name, traffic)| {
+            (peer_name.clone(), ports_needed_to_allow_traffic(&traffic, merging))
+        })
         .collect()
 }
 
-fn ports_required_by(
+fn ports_needed_to_allow_traffic(
     traffic: &BTreeSet<TrafficProtocolPort>,
     merging: PortMerging,
 ) -> RequiredPorts {
@@ -232,20 +238,20 @@ fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRa
     ranges
 }
 
-fn is_public(client: &InboundClient) -> bool {
+fn is_internet_client(client: &InboundClient) -> bool {
     client.matching_sources.contains(&InboundSource::Internet)
 }
 
 /// Returns the names for `client`, from the narrowest to the widest. `public_clients_of_port` are
 /// the public clients that connected to the same port.
-fn client_names(
+fn client_sources_narrowest_to_widest(
     client: &InboundClient,
     public_clients_of_port: Option<&BTreeSet<InboundSource>>,
 ) -> PeerNames<InboundSource> {
-    let preferred = client.preferred_source();
+    let preferred = client.client_name_or_address_for_new_entry();
     // `matching_sources` lists the names that match the client, with the widest last.
     let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
-    let wider = if is_public(client) { widest.clone() } else { preferred.clone() };
+    let wider = if is_internet_client(client) { widest.clone() } else { preferred.clone() };
 
     // Another client of this port may be listed under the wider name anyway. That entry covers this
     // client too, so a narrower entry would be redundant.
@@ -286,13 +292,13 @@ impl OutboundList {
         for &(peer, traffic) in observed {
             // A destination with several DNS names counts once for each of them. One without a name
             // goes by its address.
-            for preferred in peer.preferred_destinations() {
-                let peer_names = destination_names(peer, preferred);
+            for preferred in peer.dns_names_or_address_for_new_entries() {
+                let peer_names = destinations_narrowest_to_widest(peer, preferred);
                 named_traffic.push(ObservedTraffic { peer_names, traffic });
             }
         }
 
-        build_narrowest_extended_list(
+        extend_list_to_allow_observed_traffic(
             self,
             &named_traffic,
             // Any outbound entry allows the DNS lookup of its name, so a lookup needs no port.
@@ -303,11 +309,11 @@ impl OutboundList {
 }
 
 /// Returns the names for `peer`, from the narrowest, which is `preferred`, to the widest.
-fn destination_names(
+fn destinations_narrowest_to_widest(
     peer: &OutboundPeer,
     preferred: OutboundDestination,
 ) -> PeerNames<OutboundDestination> {
-    let catch_all = peer.widest_destination();
+    let catch_all = peer.covering_keyword_or_address();
     // A destination that is known just by its address has nothing between that address and `lan` or
     // `internet`.
     let OutboundDestination::Domain(domain) = &preferred else {

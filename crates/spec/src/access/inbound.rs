@@ -87,7 +87,7 @@ struct Word<'t> {
 
 /// Splits an entry into the words before `from` and those after it. Without `from`, all words are
 /// clients.
-fn split_at_from<'w, 't>(words: &'w [Word<'t>]) -> (&'w [Word<'t>], &'w [Word<'t>]) {
+fn split_words_at_from_keyword<'w, 't>(words: &'w [Word<'t>]) -> (&'w [Word<'t>], &'w [Word<'t>]) {
     match words.iter().position(|word| word.lower == "from") {
         Some(from_index) => (&words[..from_index], &words[from_index + 1..]),
         None => (&[], words),
@@ -105,7 +105,7 @@ impl AccessEntryGrammar for InboundEntry {
             .zip(written.split_ascii_whitespace())
             .map(|(lower, written)| Word { lower, written })
             .collect();
-        let (port_words, client_words) = split_at_from(&words);
+        let (port_words, client_words) = split_words_at_from_keyword(&words);
 
         let ports = port_words.iter().map(|word| word.lower.parse()).collect::<Result<_>>()?;
         let from: Vec<InboundSource> = client_words
@@ -137,7 +137,7 @@ impl AccessEntryGrammar for InboundEntry {
     }
 
     fn narrow_ambiguous(list: &mut InboundList) {
-        stray_comma::narrow_ambiguous_entries(list);
+        stray_comma::restrict_ambiguous_entries_to_prior_ports(list);
     }
 
     fn sort_for_printing(entries: &mut [Self]) {

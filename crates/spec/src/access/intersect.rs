@@ -14,12 +14,15 @@ use super::{
 impl<E: AccessEntryGrammar> AccessList<E> {
     /// Returns the list that takes effect when `overriding` is set on top of `replaced`. If both
     /// are set, `overriding` wins, unless it has `only_narrows`: then the two are intersected.
-    pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
+    pub fn override_or_intersect_access_lists(
+        overriding: Option<&Self>,
+        replaced: Option<&Self>,
+    ) -> Option<Self> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();
         };
         if overriding.only_narrows {
-            Some(replaced.narrowed_by(overriding))
+            Some(replaced.intersection_with_access_list(overriding))
         } else {
             Some(overriding.clone())
         }
@@ -27,7 +30,7 @@ impl<E: AccessEntryGrammar> AccessList<E> {
 
     /// Returns the list that allows only what both this list and `narrowing` allow. The result takes
     /// the place of this list, and so keeps this list's `only_narrows`.
-    fn narrowed_by(&self, narrowing: &Self) -> Self {
+    fn intersection_with_access_list(&self, narrowing: &Self) -> Self {
         // Nothing changes if `narrowing` blocks nothing (`watch`), or if it repeats the entries of
         // an enforced list. If this list is in `watch` mode, even the same entries narrow it,
         // because they would then be enforced.
@@ -38,7 +41,7 @@ impl<E: AccessEntryGrammar> AccessList<E> {
 
         // A list beyond the size limits could not be read back from a record.
         let entries = narrowing.entries_also_allowed_by(self);
-        let intersection = Self::from_generated_entries(entries).unwrap_or(Self::NONE);
+        let intersection = Self::list_from_entries_if_within_limits(entries).unwrap_or(Self::NONE);
         Self { only_narrows: self.only_narrows, ..intersection }
     }
 

@@ -41,11 +41,11 @@ pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> 
 
 pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
     let clients = entries.iter().flat_map(|entry| &entry.from);
-    clients.filter_map(unintended_name_warning).collect()
+    clients.filter_map(warning_if_word_misread_as_container).collect()
 }
 
 /// Warns about a word that counts as a container's name, but was hardly meant as one.
-fn unintended_name_warning(source: &InboundSource) -> Option<String> {
+fn warning_if_word_misread_as_container(source: &InboundSource) -> Option<String> {
     if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
         return Some(format!("`{source}` is not a keyword, and counts as a container's name"));
     }

@@ -25,13 +25,16 @@ impl AccessLists {
     }
 
     /// Combines these lists with a network's `defaults`, each direction by itself, as
-    /// `AccessList::effective_list` does.
+    /// `AccessList::override_or_intersect_access_lists` does.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
     pub fn with_defaults(self, defaults: Self) -> Self {
         Self {
-            inbound: AccessList::effective_list(self.inbound.as_ref(), defaults.inbound.as_ref()),
-            outbound: AccessList::effective_list(
+            inbound: AccessList::override_or_intersect_access_lists(
+                self.inbound.as_ref(),
+                defaults.inbound.as_ref(),
+            ),
+            outbound: AccessList::override_or_intersect_access_lists(
                 self.outbound.as_ref(),
                 defaults.outbound.as_ref(),
             ),
@@ -45,11 +48,11 @@ impl AccessLists {
     /// - Inbound, only what every candidate allows is allowed. Too strict a list is harmless here,
     ///   because packets are dropped silently and the client retries.
     /// - Outbound, whatever any candidate allows is allowed, because a blocked connection fails at
-    ///   once. Domains are widened by `widen_for_foreign_dns`.
-    pub fn provisional_for_starting(candidates: &[Self]) -> Self {
+    ///   once. Domains are widened by `widen_entry_for_use_without_netpipe_dns`.
+    pub fn provisional_lists_for_starting_container(candidates: &[Self]) -> Self {
         Self {
-            inbound: provisional_inbound_list(candidates),
-            outbound: provisional_outbound_list(candidates),
+            inbound: intersect_candidate_inbound_lists(candidates),
+            outbound: union_of_candidate_outbound_lists(candidates),
         }
     }
 
@@ -58,13 +61,16 @@ impl AccessLists {
     ///
     /// Each is given as its direction (`in` or `out`) and its effective text. This can happen only
     /// to a list with `only_narrows` set, since any other list replaces the default.
-    pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
+    pub fn describe_lists_narrowed_by_defaults(
+        &self,
+        defaults: Self,
+    ) -> Vec<(&'static str, String)> {
         let effective = self.clone().with_defaults(defaults);
 
         let mut narrowed = Vec::new();
         for direction in Direction::ALL {
-            if let Some(declared_text) = self.list_text(direction)
-                && let Some(effective_text) = effective.list_text(direction)
+            if let Some(declared_text) = self.format_access_list(direction)
+                && let Some(effective_text) = effective.format_access_list(direction)
                 && declared_text != effective_text
             {
                 narrowed.push((direction.key(), effective_text));
@@ -74,7 +80,7 @@ impl AccessLists {
     }
 
     #[must_use]
-    pub fn without_image_lists(&self) -> Self {
+    pub fn without_lists_from_image_labels(&self) -> Self {
         Self {
             inbound: self.inbound.clone().filter(|list| !list.only_narrows),
             outbound: self.outbound.clone().filter(|list| !list.only_narrows),
@@ -99,7 +105,7 @@ impl AccessLists {
     /// Sets the inbound list to `none` if the target is this host and has no inbound list. The
     /// network's default list never opens the host.
     #[must_use]
-    pub fn with_host_default_deny(mut self, target: &Target) -> Self {
+    pub fn with_inbound_default_deny_if_host(mut self, target: &Target) -> Self {
         if *target == Target::Host {
             self.inbound.get_or_insert(InboundList::NONE);
         }
@@ -107,11 +113,11 @@ impl AccessLists {
     }
 
     /// Returns the keys `in` and `out`, each with the text of its list if that list is set.
-    pub fn text_by_direction(&self) -> [(&'static str, Option<String>); 2] {
-        Direction::ALL.map(|direction| (direction.key(), self.list_text(direction)))
+    pub fn format_access_list_per_direction(&self) -> [(&'static str, Option<String>); 2] {
+        Direction::ALL.map(|direction| (direction.key(), self.format_access_list(direction)))
     }
 
-    fn list_text(&self, direction: Direction) -> Option<String> {
+    fn format_access_list(&self, direction: Direction) -> Option<String> {
         match direction {
             Direction::Inbound => self.inbound.as_ref().map(ToString::to_string),
             Direction::Outbound => self.outbound.as_ref().map(ToString::to_string),
@@ -120,7 +126,7 @@ impl AccessLists {
 
     pub fn to_shell_options(&self) -> Vec<String> {
         let mut options = Vec::new();
-        for (key, text) in self.text_by_direction() {
+        for (key, text) in self.format_access_list_per_direction() {
             if let Some(text) = text {
                 options.push(command!(format!("--{key}")).quoted(&text).to_string());
             }
@@ -139,7 +145,7 @@ impl AccessLists {
 
     fn describe_difference(&self, desired_lists: &Self, direction: Direction) -> Option<String> {
         let key = direction.key();
-        match (self.list_text(direction), desired_lists.list_text(direction)) {
+        match (self.format_access_list(direction), desired_lists.format_access_list(direction)) {
             (Some(actual), Some(desired)) if actual != desired => {
                 Some(format!("its list `{key}` is `{actual}`, not `{desired}`"))
             }
@@ -169,13 +175,14 @@ impl Direction {
 
 /// Returns the intersection of the inbound lists that the candidates have. Candidates without an
 /// inbound list are skipped, and the result is `None` if none has one.
-fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
+fn intersect_candidate_inbound_lists(candidates: &[AccessLists]) -> Option<InboundList> {
     let mut intersection: Option<InboundList> = None;
     for mut list in candidates.iter().filter_map(|lists| lists.inbound.clone()) {
-        // With this flag, `effective_list` intersects the list with the earlier ones. The result
+        // With this flag, `override_or_intersect_access_lists` intersects the list with the earlier ones. The result
         // keeps the flag, so that it can only restrict the network's default list.
         list.only_narrows = true;
-        intersection = AccessList::effective_list(Some(&list), intersection.as_ref());
+        intersection =
+            AccessList::override_or_intersect_access_lists(Some(&list), intersection.as_ref());
     }
     intersection
 }
@@ -185,7 +192,7 @@ fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
 /// `None` means that no list is imposed, so that the network's default applies. That is the case if
 /// there is no candidate, if a candidate has no list or one in `watch` mode, or if the union has
 /// too many entries.
-fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList> {
+fn union_of_candidate_outbound_lists(candidates: &[AccessLists]) -> Option<OutboundList> {
     if candidates.is_empty() {
         return None;
     }
@@ -198,7 +205,7 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
         if list.watch {
             return None;
         }
-        for entry in list.entries.iter().flat_map(widen_for_foreign_dns) {
+        for entry in list.entries.iter().flat_map(widen_entry_for_use_without_netpipe_dns) {
             if !entries.contains(&entry) {
                 entries.push(entry);
             }
@@ -216,7 +223,7 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
 /// netpipe learns a domain's addresses from its own DNS answers, so on such a link it cannot
 /// enforce `api.example.com:443`. That entry becomes `any:443`. Queries to any DNS server are
 /// allowed too, unless the entry names a subnet.
-fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
+fn widen_entry_for_use_without_netpipe_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
     const DNS_PORT: u16 = 53;
     let anywhere = |ports| OutboundEntry { to: OutboundDestination::Any, ports };
     let dns_queries = anywhere(Some(PortRange::single(PortProtocol::Udp, DNS_PORT)));

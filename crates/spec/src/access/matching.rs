@@ -119,7 +119,10 @@ impl OutboundList {
         traffic: TrafficProtocolPort,
     ) -> Option<&'l OutboundEntry> {
         if traffic == TrafficProtocolPort::Lookup {
-            return self.entries.iter().find(|entry| peer.may_be_looked_up_under(&entry.to));
+            return self
+                .entries
+                .iter()
+                .find(|entry| peer.is_dns_lookup_allowed_by_destination(&entry.to));
         }
         self.entries_for_destination(peer)
             .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports)))
@@ -139,7 +142,7 @@ impl InboundClient {
 
     /// Returns the source that a new entry should use for this client: its best name, or else its
     /// address.
-    pub fn preferred_source(&self) -> InboundSource {
+    pub fn client_name_or_address_for_new_entry(&self) -> InboundSource {
         self.matching_sources
             .first()
             .cloned()
@@ -151,7 +154,7 @@ impl InboundClient {
             // Traffic without a port, such as a ping, gives an entry without ports, which opens all
             // ports to the client.
             ports: traffic.ports().into_iter().collect(),
-            from: vec![self.preferred_source()],
+            from: vec![self.client_name_or_address_for_new_entry()],
         }
     }
 }
@@ -170,11 +173,13 @@ pub struct OutboundPeer {
 
 impl OutboundPeer {
     /// Returns whether the `destination` of an outbound entry covers connections to this peer. DNS
-    /// lookups are judged by `may_be_looked_up_under` instead.
+    /// lookups are judged by `is_dns_lookup_allowed_by_destination` instead.
     fn matches_destination(&self, destination: &OutboundDestination) -> bool {
         match destination {
             OutboundDestination::Any => true,
-            OutboundDestination::Lan => self.is_nearby && self.public_neighbour_address().is_none(),
+            OutboundDestination::Lan => {
+                self.is_nearby && self.address_if_public_and_in_host_subnet().is_none()
+            }
             OutboundDestination::Internet => !self.is_nearby,
             OutboundDestination::Subnet(subnet) => {
                 self.address.is_some_and(|ip| subnet.contains(ip))
@@ -188,11 +193,11 @@ impl OutboundPeer {
 
     /// Returns the address if it is public and in a subnet of the host, so that no keyword but `any`
     /// covers it.
-    fn public_neighbour_address(&self) -> Option<IpAddr> {
+    fn address_if_public_and_in_host_subnet(&self) -> Option<IpAddr> {
         self.address.filter(|ip| self.is_nearby && !is_private_address(*ip))
     }
 
-    fn may_be_looked_up_under(&self, destination: &OutboundDestination) -> bool {
+    fn is_dns_lookup_allowed_by_destination(&self, destination: &OutboundDestination) -> bool {
         match destination {
             OutboundDestination::Internet => true,
             OutboundDestination::Subnet(_) => false,
@@ -202,7 +207,7 @@ impl OutboundPeer {
 
     /// Returns the destinations that new entries should use for this peer: its DNS names, or else
     /// its address.
-    pub fn preferred_destinations(&self) -> Vec<OutboundDestination> {
+    pub fn dns_names_or_address_for_new_entries(&self) -> Vec<OutboundDestination> {
         let exact_domain = |name: &DnsAlias| {
             OutboundDestination::Domain(DomainPattern {
                 name: name.clone(),
@@ -219,8 +224,8 @@ impl OutboundPeer {
 
     /// Returns the one of the keywords `lan` and `internet` that covers this peer, or else its
     /// address.
-    pub fn widest_destination(&self) -> OutboundDestination {
-        if let Some(ip) = self.public_neighbour_address() {
+    pub fn covering_keyword_or_address(&self) -> OutboundDestination {
+        if let Some(ip) = self.address_if_public_and_in_host_subnet() {
             OutboundDestination::Subnet(ip.into())
         } else if self.is_nearby {
             OutboundDestination::Lan
@@ -231,7 +236,10 @@ impl OutboundPeer {
 
     pub fn suggest_allow_entries(&self, traffic: TrafficProtocolPort) -> Vec<OutboundEntry> {
         let ports = traffic.ports();
-        self.preferred_destinations().into_iter().map(|to| OutboundEntry { to, ports }).collect()
+        self.dns_names_or_address_for_new_entries()
+            .into_iter()
+            .map(|to| OutboundEntry { to, ports })
+            .collect()
     }
 }
 

@@ -132,7 +132,7 @@ impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
 
     /// Parses new user input. Unlike `parse_lenient`, this rejects misleading and ambiguous entries.
     fn from_str(text: &str) -> Result<Self> {
-        let list = Self::parse_or_suggest(text)?;
+        let list = Self::parse_list_with_correction_hint(text)?;
         list.reject_misleading()?;
         E::reject_ambiguous(&list)?;
         Ok(list)
@@ -144,13 +144,13 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     /// image's. Misleading entries, such as `80 from any except db`, are accepted, and ambiguous
     /// ones get the meaning that allows less.
     pub fn parse_lenient(text: &str) -> Result<Self> {
-        let mut list = Self::parse_or_suggest(text)?;
+        let mut list = Self::parse_list_with_correction_hint(text)?;
         E::narrow_ambiguous(&mut list);
         Ok(list)
     }
 
     /// Returns the list of generated entries, or `None` if it exceeds the size limits.
-    fn from_generated_entries(mut entries: Vec<E>) -> Option<Self> {
+    fn list_from_entries_if_within_limits(mut entries: Vec<E>) -> Option<Self> {
         E::sort_for_printing(&mut entries);
         let text = Self::from_entries(entries).to_stored_text();
         Self::parse_stored_text(&text).ok()
@@ -168,7 +168,7 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     }
 
     /// If the list is invalid because of a common mistake, the error's hint has the corrected list.
-    fn parse_or_suggest(text: &str) -> Result<Self> {
+    fn parse_list_with_correction_hint(text: &str) -> Result<Self> {
         if text.len() > MAX_LIST_BYTES {
             return Err(list_exceeds_byte_limit_error());
         }
@@ -246,13 +246,13 @@ fn parse_list_with<E: AccessEntryGrammar>(
         }
     }
 
-    check_list_as_a_whole(&list, has_none)?;
+    check_list_size_and_none_keyword(&list, has_none)?;
     Ok(list)
 }
 
 /// Checks that a list is neither empty nor too large. `has_none` says that its text has the keyword
 /// `none`, which must be its only entry.
-fn check_list_as_a_whole<E: AccessEntryGrammar>(
+fn check_list_size_and_none_keyword<E: AccessEntryGrammar>(
     list: &AccessList<E>,
     has_none: bool,
 ) -> Result<()> {

@@ -5,18 +5,18 @@ use super::{InboundEntry, InboundList, MAX_SUGGESTION_BYTES};
 use crate::escape_and_truncate;
 use netpipe_base::{Error, Result};
 
-fn find_ambiguous_entry(entries: &[InboundEntry]) -> Option<&InboundEntry> {
+fn find_portless_entry_after_port_entry(entries: &[InboundEntry]) -> Option<&InboundEntry> {
     entries.iter().skip_while(|entry| entry.ports.is_empty()).find(|entry| entry.ports.is_empty())
 }
 
 /// Fails if an entry is ambiguous, with the spellings of both meanings as hints.
 pub(super) fn reject_ambiguous_list(list: &InboundList) -> Result<()> {
-    let Some(entry) = find_ambiguous_entry(&list.entries) else {
+    let Some(entry) = find_portless_entry_after_port_entry(&list.entries) else {
         return Ok(());
     };
 
     let mut narrow = list.clone();
-    narrow.entries = merge_into_previous_entries(&list.entries);
+    narrow.entries = merge_portless_entries_into_previous(&list.entries);
     let mut wide = list.clone();
     move_portless_entries_first(&mut wide.entries);
 
@@ -36,13 +36,13 @@ pub(super) fn reject_ambiguous_list(list: &InboundList) -> Result<()> {
 
 /// Gives each ambiguous entry only the ports of the entry before it. If the list then exceeds its
 /// size limits, the ambiguous entries allow nothing.
-pub(super) fn narrow_ambiguous_entries(list: &mut InboundList) {
-    if find_ambiguous_entry(&list.entries).is_none() {
+pub(super) fn restrict_ambiguous_entries_to_prior_ports(list: &mut InboundList) {
+    if find_portless_entry_after_port_entry(&list.entries).is_none() {
         return;
     }
 
     let mut merged = list.clone();
-    merged.entries = merge_into_previous_entries(&list.entries);
+    merged.entries = merge_portless_entries_into_previous(&list.entries);
     if let Ok(merged) = super::parse_list(&merged.to_string()) {
         *list = merged;
         return;
@@ -60,7 +60,7 @@ pub(super) fn move_portless_entries_first(entries: &mut [InboundEntry]) {
     entries.sort_by_key(|entry| !entry.ports.is_empty());
 }
 
-fn merge_into_previous_entries(entries: &[InboundEntry]) -> Vec<InboundEntry> {
+fn merge_portless_entries_into_previous(entries: &[InboundEntry]) -> Vec<InboundEntry> {
     let mut merged: Vec<InboundEntry> = Vec::new();
     for entry in entries {
         match merged.last_mut() {

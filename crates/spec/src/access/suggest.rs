@@ -14,7 +14,7 @@ struct Uncertain;
 pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
     let mut guess = InboundGuess::default();
     for part in entries.iter().flat_map(|entry| entry.split(';')) {
-        guess.read_part(part).ok()?;
+        guess.consume_comma_separated_part(part).ok()?;
     }
 
     // Make no guess if ports are left without a client, as in `80, 443`. Guessing a client could
@@ -35,14 +35,14 @@ struct InboundGuess {
 
 impl InboundGuess {
     /// Reads a part of the list, which is the text between two commas or semicolons.
-    fn read_part(&mut self, part: &str) -> Result<(), Uncertain> {
+    fn consume_comma_separated_part(&mut self, part: &str) -> Result<(), Uncertain> {
         let words: Vec<String> =
             part.split_ascii_whitespace().map(correct_keyword_subnet_or_port).collect();
 
         for word in words.iter().filter(|word| *word != "watch") {
-            self.read_word(word, &words)?;
+            self.consume_word_as_port_or_client(word, &words)?;
         }
-        self.finish_part()?;
+        self.finish_entry_unless_only_ports()?;
 
         if words.iter().any(|word| word == "watch") {
             self.entries.push("watch".to_owned());
@@ -51,12 +51,16 @@ impl InboundGuess {
     }
 
     /// Reads `word`, which is one of `part_words`, in the first role that fits.
-    fn read_word(&mut self, word: &str, part_words: &[String]) -> Result<(), Uncertain> {
+    fn consume_word_as_port_or_client(
+        &mut self,
+        word: &str,
+        part_words: &[String],
+    ) -> Result<(), Uncertain> {
         if self.current.is_from_keyword(word) {
-            return self.read_from_keyword();
+            return self.consume_from_keyword();
         }
         if let Some((prefix, port)) = split_port_suffix(word) {
-            return self.read_prefixed_port(prefix, port, part_words);
+            return self.consume_word_with_port_after_colon(prefix, port, part_words);
         }
         if PortRange::looks_like_ports(word) {
             return self.read_port(word, part_words);
@@ -67,15 +71,15 @@ impl InboundGuess {
 
     /// Reads `from`, and gives up if the entry has anything but ports before it. A word such as
     /// `icmp` there was meant to restrict the entry, and must not be dropped.
-    fn read_from_keyword(&mut self) -> Result<(), Uncertain> {
-        if !self.current.is_before_clients() {
+    fn consume_from_keyword(&mut self) -> Result<(), Uncertain> {
+        if !self.current.has_no_from_keyword_or_client_yet() {
             return Err(Uncertain);
         }
         self.current.has_from = true;
         Ok(())
     }
 
-    fn read_prefixed_port(
+    fn consume_word_with_port_after_colon(
         &mut self,
         prefix: &str,
         port: &str,
@@ -101,7 +105,7 @@ impl InboundGuess {
             // A comma is missing, as in `22 from lan 443 from any`.
             self.entries.push(std::mem::take(&mut self.current).to_text());
         // A port among the clients, as in `api db 5432`, might be meant for one of them or for all.
-        } else if !self.current.accepts_port(part_words) {
+        } else if !self.current.can_next_word_be_port(part_words) {
             return Err(Uncertain);
         }
         self.current.ports.push(port.to_owned());
@@ -109,9 +113,9 @@ impl InboundGuess {
     }
 
     /// Finishes the current entry at the end of a part, unless the entry has only ports so far.
-    fn finish_part(&mut self) -> Result<(), Uncertain> {
+    fn finish_entry_unless_only_ports(&mut self) -> Result<(), Uncertain> {
         // In `80, 443 from any`, the first port belongs to the entry of the next part.
-        if self.current.is_before_clients() {
+        if self.current.has_no_from_keyword_or_client_yet() {
             return Ok(());
         }
 
@@ -141,7 +145,7 @@ struct PartialInboundEntry {
 }
 
 impl PartialInboundEntry {
-    fn is_before_clients(&self) -> bool {
+    fn has_no_from_keyword_or_client_yet(&self) -> bool {
         !self.has_from && self.clients.is_empty()
     }
 
@@ -151,11 +155,11 @@ impl PartialInboundEntry {
 
     /// Returns whether a port may come next: before the clients, or after a single client, as in
     /// `api 5432`.
-    fn accepts_port(&self, part_words: &[String]) -> bool {
+    fn can_next_word_be_port(&self, part_words: &[String]) -> bool {
         // A port after a client is unambiguous if the two are the part's only words.
         let is_word_pair = matches!(part_words, [_, _]);
         let follows_only_client = is_word_pair && !self.has_from && self.ports.is_empty();
-        self.is_before_clients() || follows_only_client
+        self.has_no_from_keyword_or_client_yet() || follows_only_client
     }
 
     fn is_from_keyword(&self, word: &str) -> bool {

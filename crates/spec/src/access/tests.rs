@@ -321,7 +321,7 @@ fn a_public_subnet_of_the_host_has_to_be_listed() {
 
     assert!(!allows("lan, internet, *.corp.example"));
     assert!(allows("198.51.100.0/24") && allows("nas.corp.example"));
-    assert!(allows(&neighbour.widest_destination().to_string()));
+    assert!(allows(&neighbour.covering_keyword_or_address().to_string()));
 }
 
 #[test]
@@ -346,7 +346,8 @@ fn an_images_list_allows_a_destination_only_if_both_lists_do() {
             entries.join(", ").parse::<OutboundList>().unwrap()
         });
         image.only_narrows = true;
-        let effective = AccessList::effective_list(Some(&image), Some(&network));
+        let effective =
+            AccessList::override_or_intersect_access_lists(Some(&image), Some(&network));
         let stored = record_serde::serialize(&effective, serde_json::value::Serializer).unwrap();
         assert_eq!(record_serde::deserialize(stored).unwrap(), effective);
 
@@ -502,9 +503,12 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
 fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
     fn narrowed_list_text<E: AccessEntryGrammar>(image_list: &str, replaced: &str) -> String {
         let image_list = AccessList::<E> { only_narrows: true, ..image_list.parse().unwrap() };
-        AccessList::effective_list(Some(&image_list), replaced.parse().ok().as_ref())
-            .unwrap()
-            .to_string()
+        AccessList::override_or_intersect_access_lists(
+            Some(&image_list),
+            replaced.parse().ok().as_ref(),
+        )
+        .unwrap()
+        .to_string()
     }
 
     for (image_list, replaced, expected) in [
@@ -541,7 +545,8 @@ fn containers_that_start_together_get_no_client_and_lose_no_destination() {
         outbound: outbound.parse().ok(),
     };
     let provisional_text = |candidates: &[AccessLists]| {
-        let AccessLists { inbound, outbound } = AccessLists::provisional_for_starting(candidates);
+        let AccessLists { inbound, outbound } =
+            AccessLists::provisional_lists_for_starting_container(candidates);
         [inbound.map(|list| list.to_string()), outbound.map(|list| list.to_string())]
             .map(Option::unwrap_or_default)
             .join(" | ")

@@ -122,12 +122,12 @@ impl AttachRequest {
     pub fn touches_shared_resources(&self) -> bool {
         self.link.kind == Some(LinkKind::Routed)
             || !self.config.publish.is_empty()
-            || self.needs_peer_nic_or_lease()
+            || self.needs_veth_peer_or_host_nic_or_lease()
     }
 
     /// Returns whether the request needs a second target, a physical NIC of the host, or an address
     /// from DHCP or SLAAC.
-    pub fn needs_peer_nic_or_lease(&self) -> bool {
+    pub fn needs_veth_peer_or_host_nic_or_lease(&self) -> bool {
         self.peer.is_some() || self.link.kind == Some(LinkKind::Phys) || self.wants_lease()
     }
 
@@ -145,7 +145,7 @@ impl AttachRequest {
 
     /// Returns the IP addresses that the request may use even if they are reserved: the static
     /// addresses of both ends with `--reserved`, and none without.
-    pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
+    pub fn ips_allowed_even_if_reserved(&self) -> Vec<IpAddr> {
         if self.config.reserved { self.static_ips_of_both_ends().collect() } else { Vec::new() }
     }
 

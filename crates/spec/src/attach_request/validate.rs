@@ -23,12 +23,12 @@ impl AttachRequest {
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
-        self.check_auto_has_registry()?;
+        self.reject_auto_address_with_no_register()?;
         self.check_reserved_option()?;
 
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
-        self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
-        self.check_vlan_filtering()?;
+        self.check_ipv6_minimum_mtu(has_ipv6 || self.wants_ipv6_lease())?;
+        self.reject_vlan_filtering_without_vlan()?;
         self.check_dhcp()?;
         self.check_sysctls_distinct()?;
         self.check_nic_options()?;
@@ -42,7 +42,7 @@ impl AttachRequest {
         Ok(self)
     }
 
-    fn check_auto_has_registry(&self) -> Result<()> {
+    fn reject_auto_address_with_no_register(&self) -> Result<()> {
         if self.wants_auto_address() && self.config.no_register {
             return Err(Error::usage("`auto` needs the registry, which --no-register turns off")
                 .with_hint("specify the address itself, or omit --no-register"));
@@ -50,7 +50,7 @@ impl AttachRequest {
         Ok(())
     }
 
-    fn check_vlan_filtering(&self) -> Result<()> {
+    fn reject_vlan_filtering_without_vlan(&self) -> Result<()> {
         if self.config.vlan_filtering && self.port_vlan().is_none() {
             return Err(Error::usage("--vlan-filtering requires a port with VLANs")
                 .with_hint("pass --vlan or --trunk as well"));
@@ -76,7 +76,7 @@ impl AttachRequest {
         }
         // With `--reserved`, every static address counts as requested, so an empty list means that
         // the request has none.
-        if self.requested_reserved_ips().is_empty() {
+        if self.ips_allowed_even_if_reserved().is_empty() {
             return Err(Error::usage("--reserved requires a fixed address")
                 .with_hint("specify the reserved address, such as 10.0.0.5/24"));
         }
@@ -104,7 +104,7 @@ impl AttachRequest {
         // where the target has none.
         self.check_peer_addresses()?;
         let peer_has_ipv6 = self.config.peer_addresses.iter().any(|address| address.ip.is_ipv6());
-        self.check_mtu(peer_has_ipv6)?;
+        self.check_ipv6_minimum_mtu(peer_has_ipv6)?;
 
         match (&self.config.mac, &self.config.peer_mac) {
             (Some(mac), Some(peer_mac)) if mac == peer_mac => {
@@ -150,7 +150,7 @@ impl AttachRequest {
         Ok(())
     }
 
-    fn check_mtu(&self, has_ipv6: bool) -> Result<()> {
+    fn check_ipv6_minimum_mtu(&self, has_ipv6: bool) -> Result<()> {
         match self.config.mtu {
             Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => {
                 Err(Error::usage("IPv6 needs an MTU of at least 1280 (RFC 8200 section 5)"))
@@ -301,7 +301,7 @@ impl AttachRequest {
     /// Checks that the link gets a static address of the destination's family, or uses `auto`. A
     /// route in a custom table needs such an address, because it applies only to packets from the
     /// link's own address.
-    fn check_route_table_has_source(&self, destination: IpNetwork) -> Result<()> {
+    fn check_table_route_has_source_address(&self, destination: IpNetwork) -> Result<()> {
         let has_static_source =
             self.static_addresses().any(|address| address.ip.is_ipv4() == destination.is_ipv4());
         if self.wants_auto_address() || has_static_source {
@@ -331,7 +331,7 @@ impl AttachRequest {
             // A route in a custom table may be a default route. In the main table, the default
             // route has options of its own.
             if route.table.is_some() {
-                self.check_route_table_has_source(destination)?;
+                self.check_table_route_has_source_address(destination)?;
             } else if route.is_default() {
                 return Err(Error::usage(
                     "specify a default route with --gateway or --default-route",

@@ -33,7 +33,7 @@ impl ComposeIdentity {
     pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
         let (project, service) = compose_project_and_service(labels)?;
         let job_of = if is_one_off(labels) {
-            names_of_one_off_container(&service, labels)
+            access_list_names_of_one_off_container(&service, labels)
         } else {
             Vec::new()
         };
@@ -42,7 +42,7 @@ impl ComposeIdentity {
     }
 }
 
-fn names_of_one_off_container(
+fn access_list_names_of_one_off_container(
     service: &ComposeName,
     labels: &BTreeMap<String, String>,
 ) -> Vec<DnsAlias> {

@@ -122,7 +122,7 @@ impl LabelDefinition {
         Self::all().find(|definition| definition.name == name)
     }
 
-    pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
+    pub fn warning_if_label_has_no_effect(&self, used: &[AttachEntryPointKind]) -> Option<String> {
         if used.iter().any(|entry_point| self.entry_points.contains(entry_point)) {
             return None;
         }

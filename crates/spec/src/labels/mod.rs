@@ -207,7 +207,7 @@ pub fn is_netpipe_label(name: &str) -> bool {
 }
 
 /// Returns whether a label is ignored or restricted when the container's image has the same label.
-pub fn is_distrusted_from_image(name: &str) -> bool {
+pub fn is_label_distrusted_if_set_by_image(name: &str) -> bool {
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
         |definition| definition.image_policy != ImageLabelPolicy::Applies,
@@ -234,7 +234,7 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
 /// A netpipe label that is invalid, or unsupported there, is removed with a warning. Labels that
 /// netpipe does not read are removed silently. An invalid access list stays, and so does a service
 /// backend's invalid service or publish label, so that the container's start fails.
-pub fn remove_unsupported_and_warn(
+pub fn remove_unsupported_labels_with_warning(
     labels: &mut BTreeMap<String, String>,
     entry_point: AttachEntryPointKind,
     warn: &dyn Fn(&str),
@@ -245,7 +245,7 @@ pub fn remove_unsupported_and_warn(
         is_one_off: is_one_off(labels),
     };
 
-    labels.retain(|name, value| match decide_label_fate(name, value, &context) {
+    labels.retain(|name, value| match decide_keep_or_drop_label(name, value, &context) {
         LabelFate::Keep => true,
         LabelFate::Remove => false,
         LabelFate::RemoveWithWarning(warning) => {
@@ -267,7 +267,7 @@ enum LabelFate {
     RemoveWithWarning(String),
 }
 
-fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFate {
+fn decide_keep_or_drop_label(name: &str, value: &str, context: &LabelContext) -> LabelFate {
     // An access list stays even if its name or value is wrong. Parsing it later fails the start,
     // whereas dropping it would leave the container open.
     if is_access_list_label(name) {
@@ -302,7 +302,7 @@ fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFa
     let Some(definition) = definition else {
         return LabelFate::Remove;
     };
-    match definition.no_effect_warning(&[context.entry_point]) {
+    match definition.warning_if_label_has_no_effect(&[context.entry_point]) {
         Some(warning) => LabelFate::RemoveWithWarning(warning),
         None => LabelFate::Keep,
     }
@@ -326,7 +326,7 @@ pub fn is_label_shown_in_discovery(name: &str) -> bool {
     ) && !is_access_list_label(name)
 }
 
-/// Removes the labels that may come from the container's image and that `is_distrusted_from_image`
+/// Removes the labels that may come from the container's image and that `is_label_distrusted_if_set_by_image`
 /// selects, because an image's author must not control networking on this host.
 ///
 /// A valid access list is renamed with the prefix `image:` instead of being removed, because the
@@ -335,8 +335,9 @@ pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
 ) {
-    let image_labels = labels
-        .extract_if(.., |name, value| is_from_image(name, value) && is_distrusted_from_image(name));
+    let image_labels = labels.extract_if(.., |name, value| {
+        is_from_image(name, value) && is_label_distrusted_if_set_by_image(name)
+    });
 
     for (name, value) in Vec::from_iter(image_labels) {
         let may_narrow = LabelDefinition::find(&name)
@@ -490,7 +491,7 @@ mod tests {
         ] {
             let mut labels = labels_from_text(text);
             let warning_count = std::cell::Cell::new(0);
-            remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Cni, &|_| {
+            remove_unsupported_labels_with_warning(&mut labels, AttachEntryPointKind::Cni, &|_| {
                 warning_count.set(warning_count.get() + 1);
             });
 

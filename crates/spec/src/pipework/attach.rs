@@ -125,7 +125,7 @@ impl PipeworkAttachArgs {
         self.reject_mac_on_infiniband(link_name, kind)?;
         let existing_vlan_link = self.find_vlan_link_to_move(link_name, kind, lookup_link)?;
 
-        let mut request = self.build_request_with_names(link_name, kind)?;
+        let mut request = self.build_base_request_with_ifnames(link_name, kind)?;
         request.mac.clone_from(&self.mac);
         self.apply_vlan_arg(&mut request, kind, existing_vlan_link)?;
         // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing Linux bridge
@@ -159,12 +159,16 @@ impl PipeworkAttachArgs {
         Ok(exists.then_some(vlan_link))
     }
 
-    fn build_request_with_names(&self, name: &IfName, kind: LinkKind) -> Result<AttachRequest> {
+    fn build_base_request_with_ifnames(
+        &self,
+        name: &IfName,
+        kind: LinkKind,
+    ) -> Result<AttachRequest> {
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
-        if kind.has_host_end() {
+        if kind.is_kind_with_veth_end_on_host() {
             // Without `-l`, pipework names the host's end after the guest's PID, as in `veth1pl4242`.
             request.pid_names = self.options.host_ifname.is_none();
             request.host_ifname.clone_from(&self.options.host_ifname);
@@ -181,7 +185,7 @@ impl PipeworkAttachArgs {
         if self.direct_phys && kind != LinkKind::Phys {
             warn_ignored("--direct-phys", "it is for a network interface");
         }
-        if self.options.host_ifname.is_some() && !kind.has_host_end() {
+        if self.options.host_ifname.is_some() && !kind.is_kind_with_veth_end_on_host() {
             warn_ignored("-l", "it is for a bridge");
         }
         if self.vlan.is_some() && kind == LinkKind::Dummy {

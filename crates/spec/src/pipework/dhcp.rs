@@ -99,7 +99,7 @@ impl DhcpClientProgram {
         })
     }
 
-    fn option_effect(self, option: &str) -> DhcpOptionEffect {
+    fn classify_dhcp_client_option(self, option: &str) -> DhcpOptionEffect {
         match self {
             Self::Udhcpc => Self::udhcpc_option_effect(option),
             Self::Dhclient => Self::dhclient_option_effect(option),
@@ -224,10 +224,14 @@ impl DhcpArgParser<'_> {
         remaining: &mut impl Iterator<Item = &'t str>,
     ) -> Result<()> {
         if let Some((option, value)) = arg.split_once('=') {
-            return self.apply_option(option, self.client.option_effect(option), Some(value));
+            return self.apply_option(
+                option,
+                self.client.classify_dhcp_client_option(option),
+                Some(value),
+            );
         }
 
-        let effect = self.client.option_effect(arg);
+        let effect = self.client.classify_dhcp_client_option(arg);
         let value = if effect.takes_value() { remaining.next() } else { None };
         self.apply_option(arg, effect, value)
     }
@@ -241,7 +245,7 @@ impl DhcpArgParser<'_> {
     ) -> Result<()> {
         for (offset, letter) in letters.char_indices() {
             let option = format!("-{letter}");
-            let effect = self.client.option_effect(&option);
+            let effect = self.client.classify_dhcp_client_option(&option);
             if effect.takes_value() {
                 let rest = letters.get(offset + letter.len_utf8()..).unwrap_or_default();
                 let value = if rest.is_empty() { remaining.next() } else { Some(rest) };

@@ -102,7 +102,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     };
 
     if first_arg == "--wait" {
-        return parse_wait_form(reader);
+        return parse_wait_command(reader);
     }
 
     // The other forms all start with `[--direct-phys] FIRST [OPTIONS] GUEST`.
@@ -120,7 +120,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     };
 
     if let Some(program) = iproute_command_for(&first_arg) {
-        return parse_iproute_form(reader, &first_arg, program, guest);
+        return parse_route_rule_or_tc_command(reader, &first_arg, program, guest);
     }
 
     // The first argument names a link, so `ADDRESS [MAC][@VLAN]` follows.
@@ -132,7 +132,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     Ok(PipeworkAction::Attach(Box::new(args)))
 }
 
-fn parse_wait_form(reader: &mut ArgReader) -> Result<PipeworkAction> {
+fn parse_wait_command(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let options = reader.parse_options()?;
     reader.skip_rest_with_warnings("behind --wait");
     let ifname = match options.ifname {
@@ -143,7 +143,7 @@ fn parse_wait_form(reader: &mut ArgReader) -> Result<PipeworkAction> {
 }
 
 /// Passes all arguments after GUEST to `program`, which `first_arg` has selected.
-fn parse_iproute_form(
+fn parse_route_rule_or_tc_command(
     reader: &mut ArgReader,
     first_arg: &str,
     program: &[&str],

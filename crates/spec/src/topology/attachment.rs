@@ -111,7 +111,9 @@ pub(super) fn parse_attachments(
                 parse_attachment(item, path, parent_target, problems)
             })
         }
-        YamlValue::Map(entries) if count_repeated_target_bytes(entries) > MAX_TEXT_BYTES => {
+        YamlValue::Map(entries)
+            if sum_target_name_bytes_over_attachments(entries) > MAX_TEXT_BYTES =>
+        {
             let error = too_much_text_error()
                 .replace_hints("split it into several; each attachment counts its target again");
             problems.add(section.position, SECTION_KEY, error);
@@ -130,7 +132,7 @@ pub(super) fn parse_attachments(
 }
 
 /// Returns the length of the targets' names, of which each attachment gets a copy.
-fn count_repeated_target_bytes(entries: &[YamlMapEntry]) -> usize {
+fn sum_target_name_bytes_over_attachments(entries: &[YamlMapEntry]) -> usize {
     let count_bytes = |entry: &YamlMapEntry| match &entry.node.value {
         YamlValue::List(items) => entry.key.len().saturating_mul(items.len()),
         _ => entry.key.len(),
@@ -146,7 +148,7 @@ fn parse_attachments_of_target(
 ) -> Vec<AttachmentItem> {
     let path = join_key_path(SECTION_KEY, &entry.key);
     let Some(target) =
-        problems.ok_or_add(entry.position, SECTION_KEY, entry.key.parse::<TargetArg>())
+        problems.ok_or_record_problem(entry.position, SECTION_KEY, entry.key.parse::<TargetArg>())
     else {
         return Vec::new();
     };
@@ -190,13 +192,17 @@ fn parse_attachment(
     let target = target?;
     let link = link?;
     let is_host_word = target == TargetArg::HostWord;
-    let mut request =
-        build_attach_request(target.into_target_as_container(), &link, addresses, config);
+    let mut request = build_attach_request(
+        target.into_target_with_host_as_container_name(),
+        &link,
+        addresses,
+        config,
+    );
 
     request.shape = shape;
     match &mut request.peer {
         Some(peer) => peer.shape = peer_shape,
-        None => reject_peer_keys(&fields, problems),
+        None => reject_veth_peer_yaml_keys(&fields, problems),
     }
 
     // A key that failed to parse has left a default in its place. Validating such a request could
@@ -205,8 +211,11 @@ fn parse_attachment(
     if has_new_problems {
         return None;
     }
-    let request =
-        problems.ok_or_add(fields.position, &fields.path, validate_request(request, &link))?;
+    let request = problems.ok_or_record_problem(
+        fields.position,
+        &fields.path,
+        validate_request(request, &link),
+    )?;
 
     Some(AttachmentItem {
         position: fields.position,
@@ -251,7 +260,7 @@ fn parse_addresses(
     addresses
 }
 
-fn reject_peer_keys(fields: &MappingFields<'_>, problems: &mut FileProblems) {
+fn reject_veth_peer_yaml_keys(fields: &MappingFields<'_>, problems: &mut FileProblems) {
     let mut peer_keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
     if let Some(key) = peer_keys.find(|key| fields.value_node(key).is_some()) {
         let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
@@ -378,7 +387,7 @@ fn parse_traffic_shape(
     if problems.count() > initial_problem_count {
         return None;
     }
-    problems.ok_or_add(node.position, &path, shape.validated())
+    problems.ok_or_record_problem(node.position, &path, shape.validated())
 }
 
 /// The order in which `export` writes an attachment's keys. Unlisted keys come last.

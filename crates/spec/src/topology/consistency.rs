@@ -66,7 +66,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
     let mut host_ifnames: HashMap<&IfName, &str> = HashMap::new();
 
     for item in &topology.attachments {
-        for target_ifname in named_interfaces(item) {
+        for target_ifname in ifnames_in_target_and_veth_peer(item) {
             let TargetIfName { target, ifname } = target_ifname;
             if let Some(first_path) = target_ifnames.insert(target_ifname, &item.path) {
                 let error = Error::usage(format!(
@@ -94,7 +94,7 @@ struct TargetIfName<'t> {
 }
 
 /// Returns the interfaces that an attachment names: in its target, and in its veth peer.
-fn named_interfaces(item: &AttachmentItem) -> Vec<TargetIfName<'_>> {
+fn ifnames_in_target_and_veth_peer(item: &AttachmentItem) -> Vec<TargetIfName<'_>> {
     let request = &item.request;
     let mut interfaces = Vec::new();
     if let Some(ifname) = &request.ifname {
@@ -185,7 +185,7 @@ impl<'t> NetworkIndex<'t> {
         // the link's default network (such as `br0.10`) in all other cases, or if the file declares
         // a network with that default name.
         let vlan = item.request.vlan;
-        let default_network = NetworkName::default_for_link(&link.name, vlan);
+        let default_network = NetworkName::default_network_name_for_link(&link.name, vlan);
         let networks_on_link = self.by_bridge_and_vlan.get(&(&link.name, vlan));
         match networks_on_link.map(Vec::as_slice) {
             Some([only_network]) if !self.names.contains(&default_network) => {
@@ -240,7 +240,9 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
             continue;
         }
 
-        if let Some(other) = claim_subnets(&mut subnet_owners, network, bridge) {
+        if let Some(other) =
+            record_subnet_owner_and_find_duplicate(&mut subnet_owners, network, bridge)
+        {
             let error =
                 Error::usage(format!("network `{other}` has the same subnet on the same bridge"))
                     .with_hint("let both use one network, or give them VLANs");
@@ -254,7 +256,7 @@ type SubnetOwners<'t> = HashMap<(&'t IfName, Option<VlanId>, IpNetwork), &'t Net
 
 /// Records `network` as the owner of its subnets that have no owner yet. Returns the first other
 /// network that owns one of its subnets.
-fn claim_subnets<'t>(
+fn record_subnet_owner_and_find_duplicate<'t>(
     owners: &mut SubnetOwners<'t>,
     network: &'t NetworkItem,
     bridge: &'t IfName,

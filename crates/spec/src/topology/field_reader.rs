@@ -44,8 +44,9 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
             .iter()
             .find(|key| key.name == entry.key || key.plural == Some(entry.key.as_str()));
         let Some(key) = key else {
-            problems
-                .add_lazily(entry.position, path, || unknown_key_error(&entry.key, allowed_keys));
+            problems.add_lazily_built_problem(entry.position, path, || {
+                unknown_key_error(&entry.key, allowed_keys)
+            });
             continue;
         };
 
@@ -142,7 +143,7 @@ impl<'n> MappingFields<'n> {
 
     /// Parses the value of `key` as one text. If the value is a YAML list, its items are first
     /// joined with `separator`.
-    pub fn parse_joined_list<T>(
+    pub fn parse_yaml_list_as_joined_text<T>(
         &self,
         key: &str,
         separator: &str,
@@ -156,7 +157,11 @@ impl<'n> MappingFields<'n> {
             return None;
         }
 
-        problems.ok_or_add(node.position, &self.key_path(key), parse(&entries.join(separator)))
+        problems.ok_or_record_problem(
+            node.position,
+            &self.key_path(key),
+            parse(&entries.join(separator)),
+        )
     }
 
     /// Parses a boolean key. Returns `false` if the key is absent or invalid.
@@ -284,7 +289,7 @@ pub(super) fn parse_scalar<T>(
                 .with_hint("quote a string that starts with `[` or `{`"))
         }
     };
-    problems.ok_or_add(node.position, path, result)
+    problems.ok_or_record_problem(node.position, path, result)
 }
 
 pub(super) fn parse_u32(text: &str) -> Result<u32> {

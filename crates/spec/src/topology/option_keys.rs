@@ -114,7 +114,9 @@ impl OptionValueReader for YamlOptionValue<'_> {
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
         let Self { fields, key, problems, .. } = self;
         let value = match find_entry_separator(key) {
-            Some(separator) => fields.parse_joined_list(key, separator, problems, parse),
+            Some(separator) => {
+                fields.parse_yaml_list_as_joined_text(key, separator, problems, parse)
+            }
             None => fields.parse_one_with(key, problems, parse),
         };
         value.ok_or(())

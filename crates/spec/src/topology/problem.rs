@@ -51,12 +51,12 @@ pub struct FileProblems {
 
 impl FileProblems {
     pub fn add(&mut self, position: FilePosition, path: &str, error: Error) {
-        self.add_lazily(position, path, || error);
+        self.add_lazily_built_problem(position, path, || error);
     }
 
     /// Adds a problem whose message is expensive to build. `error` is called only if the problem is
     /// kept.
-    pub fn add_lazily(
+    pub fn add_lazily_built_problem(
         &mut self,
         position: FilePosition,
         path: &str,
@@ -69,7 +69,7 @@ impl FileProblems {
         self.problems.push(FileProblem { position, path: path.to_owned(), error: error() });
     }
 
-    pub fn ok_or_add<T>(
+    pub fn ok_or_record_problem<T>(
         &mut self,
         position: FilePosition,
         path: &str,

@@ -49,7 +49,8 @@ fn parse_network(
     path: &str,
     problems: &mut FileProblems,
 ) -> Option<NetworkItem> {
-    let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let name: Option<NetworkName> =
+        problems.ok_or_record_problem(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
 
     let initial_problem_count = problems.count();
@@ -72,7 +73,7 @@ fn parse_network(
     let request = options
         .into_request()
         .and_then(|request| request.with_vlan_defaults(&name, None)?.validated());
-    let request = problems.ok_or_add(fields.position, path, request)?;
+    let request = problems.ok_or_record_problem(fields.position, path, request)?;
     Some(NetworkItem { position: entry.position, name, request })
 }
 
@@ -146,7 +147,8 @@ fn parse_bridge(
 ) -> Option<BridgeItem> {
     let initial_problem_count = problems.count();
     // The name may have a prefix that gives the kind of bridge, as in `ovs:sw`.
-    let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let name: Option<LinkSpec> =
+        problems.ok_or_record_problem(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
     // A port may be a mapping with keys of its own, which the option `--port` cannot express, so
     // ports have a separate parser.
@@ -160,7 +162,11 @@ fn parse_bridge(
         fields.report_error_at_key("vlan-protocol", problems, error);
     }
 
-    let item = problems.ok_or_add(fields.position, path, options.into_bridge_item(&name?))?;
+    let item = problems.ok_or_record_problem(
+        fields.position,
+        path,
+        options.into_validated_topology_bridge(&name?),
+    )?;
     if problems.count() > initial_problem_count {
         return None;
     }
@@ -247,7 +253,8 @@ fn parse_tunnel(
     problems: &mut FileProblems,
 ) -> Option<TunnelItem> {
     let initial_problem_count = problems.count();
-    let name: Option<IfName> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let name: Option<IfName> =
+        problems.ok_or_record_problem(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
     let spec = read_tunnel_spec(&fields, name, problems)?;
     if problems.count() > initial_problem_count {
@@ -256,7 +263,7 @@ fn parse_tunnel(
 
     Some(TunnelItem {
         position: entry.position,
-        spec: problems.ok_or_add(fields.position, path, spec.validated())?,
+        spec: problems.ok_or_record_problem(fields.position, path, spec.validated())?,
     })
 }
 
@@ -325,14 +332,14 @@ fn parse_port_vlan_item(
     path: &str,
     problems: &mut FileProblems,
 ) -> Option<PortVlanItem> {
-    let port = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let port = problems.ok_or_record_problem(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
     fields.require_key("bridge", "specify the port's bridge", problems);
 
     let mut added = PortVlans::default();
-    let tagged = fields.parse_joined_list("tagged", ",", problems, str::parse);
+    let tagged = fields.parse_yaml_list_as_joined_text("tagged", ",", problems, str::parse);
     added.add_tagged(&tagged.unwrap_or_default());
-    let untagged = fields.parse_joined_list("untagged", ",", problems, str::parse);
+    let untagged = fields.parse_yaml_list_as_joined_text("untagged", ",", problems, str::parse);
     added.add_untagged(&untagged.unwrap_or_default());
 
     // The PVID is the VLAN into which the port puts untagged frames, so it has to be one of the

@@ -171,9 +171,9 @@ impl TreeBuilder<'_> {
             value: YamlValue::from_scalar(text, style),
             is_merge_key: style == ScalarStyle::Plain && text == "<<",
         });
-        let size = ExpandedSize::of_text(text);
+        let size = ExpandedSize::expanded_size_of_scalar(text);
         let completed = CompletedNode { node, size, depth: 1 };
-        self.add_to_size(position, size)?;
+        self.add_expanded_size_and_check_limits(position, size)?;
         self.add_completed_node(completed, anchor)
     }
 
@@ -191,11 +191,11 @@ impl TreeBuilder<'_> {
                     .with_hint("write the value itself"),
             ));
         };
-        self.add_to_size(position, completed.size)?;
+        self.add_expanded_size_and_check_limits(position, completed.size)?;
         self.add_completed_node(completed, NO_ANCHOR)
     }
 
-    fn add_to_size(
+    fn add_expanded_size_and_check_limits(
         &mut self,
         position: FilePosition,
         size: ExpandedSize,
@@ -216,7 +216,7 @@ impl TreeBuilder<'_> {
         anchor: usize,
         items: CollectionItems,
     ) -> Result<(), FatalParseError> {
-        self.add_to_size(position, ExpandedSize::COLLECTION)?;
+        self.add_expanded_size_and_check_limits(position, ExpandedSize::COLLECTION)?;
         if self.stack.len() == MAX_DEPTH {
             return Err(too_deep_error(position));
         }
@@ -313,7 +313,7 @@ impl ExpandedSize {
     const COLLECTION: Self = Self { values: 1, text_bytes: 0 };
 
     /// Many keys split their text at commas, so each part counts as a value.
-    fn of_text(text: &str) -> Self {
+    fn expanded_size_of_scalar(text: &str) -> Self {
         Self { values: 1 + text.matches(',').count(), text_bytes: text.len() }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A cache with a lower revision may yet be complete, because the later changes concern keys that
 //! it does not watch. No event will then come, so the watch is woken to ask the store how far it
-//! has got. Older etcd releases cannot answer that reliably, so `advance_if_unchanged` is the
+//! has got. Older etcd releases cannot answer that reliably, so `advance_revision_if_ranges_unchanged` is the
 //! fallback.
 
 use std::sync::PoisonError;
@@ -62,7 +62,9 @@ impl CacheInner {
     pub(super) fn wait_for_revision(&self, revision: Revision) -> KvResult<()> {
         // Never wait on the cache's own thread: a subscriber would deadlock.
         let is_cache_thread = || self.thread.get() == Some(&thread::current().id());
-        if lock_ignoring_poison(&self.progress).has_reached(revision) || is_cache_thread() {
+        if lock_ignoring_poison(&self.progress).is_synced_up_to_revision(revision)
+            || is_cache_thread()
+        {
             return Ok(());
         }
 
@@ -71,12 +73,12 @@ impl CacheInner {
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             self.waker.wake();
             let progress = self.wait_for_progress(revision, wait.min(remaining));
-            if progress.has_reached(revision) {
+            if progress.is_synced_up_to_revision(revision) {
                 return Ok(());
             }
 
             // The watch has not reported the revision in time, so ask the store directly.
-            if progress.is_watching() && self.advance_if_unchanged()? {
+            if progress.is_watching() && self.advance_revision_if_ranges_unchanged()? {
                 return Ok(());
             }
             wait *= 2;
@@ -90,7 +92,7 @@ impl CacheInner {
         let result = self.progress_changed.wait_timeout_while(
             lock_ignoring_poison(&self.progress),
             timeout,
-            |progress| !progress.has_reached(revision),
+            |progress| !progress.is_synced_up_to_revision(revision),
         );
         let (progress, _) = result.unwrap_or_else(PoisonError::into_inner);
         *progress
@@ -102,11 +104,13 @@ impl CacheInner {
     /// The ranges are unchanged if no key was written since the cached revision and the key counts
     /// are equal, which proves that none was deleted. The messages are small, but the store visits
     /// every key.
-    fn advance_if_unchanged(&self) -> KvResult<bool> {
+    fn advance_revision_if_ranges_unchanged(&self) -> KvResult<bool> {
         let cached = self.summarize();
-        let txn = self.build_comparison(cached.revision);
+        let txn = self.build_ranges_unchanged_check_txn(cached.revision);
         let response = self.store.get_or_open()?.txn(&txn)?;
-        if !response.succeeded || !has_key_counts(&response.responses, &cached.key_counts) {
+        if !response.succeeded
+            || !responses_match_expected_key_counts(&response.responses, &cached.key_counts)
+        {
             return Ok(false);
         }
 
@@ -130,18 +134,18 @@ impl CacheInner {
 
     /// Builds a transaction that succeeds if no cached range has a key newer than `revision`, and
     /// then counts the keys of each range.
-    fn build_comparison(&self, revision: Revision) -> Txn {
+    fn build_ranges_unchanged_check_txn(&self, revision: Revision) -> Txn {
         let not_modified = self.ranges.iter().map(|range| {
             let next_revision = CompareTarget::Mod(revision + 1);
             Compare::new(range.key.clone(), CompareOp::Less, next_revision)
                 .with_range_end(range.end.clone())
         });
-        let count_ops = self.ranges.iter().map(|range| Op::Range(range.count_request()));
+        let count_ops = self.ranges.iter().map(|range| Op::Range(range.build_key_count_request()));
         Txn::when(not_modified).then(count_ops)
     }
 }
 
-fn has_key_counts(responses: &[OpResponse], expected: &[i64]) -> bool {
+fn responses_match_expected_key_counts(responses: &[OpResponse], expected: &[i64]) -> bool {
     let counts = responses.iter().map(|response| match response {
         OpResponse::Range(range) => Some(range.count),
         _ => None,
@@ -150,7 +154,7 @@ fn has_key_counts(responses: &[OpResponse], expected: &[i64]) -> bool {
 }
 
 impl SyncProgress {
-    fn has_reached(&self, revision: Revision) -> bool {
+    fn is_synced_up_to_revision(&self, revision: Revision) -> bool {
         self.is_watching() && self.revision >= revision
     }
 

@@ -84,7 +84,7 @@ struct SyncProgress {
 }
 
 impl SyncProgress {
-    fn has_listed(&self) -> bool {
+    fn has_loaded_keys_once(&self) -> bool {
         self.revision > 0
     }
 }
@@ -159,7 +159,7 @@ impl KvCache {
         mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents) + Send + 'static,
     ) {
         let mut subscribers = lock_ignoring_poison(&self.inner.subscribers);
-        self.replay_state_to(&mut subscriber);
+        self.send_initial_events_to_subscriber(&mut subscriber);
         subscribers.push(Box::new(subscriber));
     }
 
@@ -168,18 +168,23 @@ impl KvCache {
     ///
     /// First `notify` gives `listener` the events that [`KvCache::subscribe`] would start with.
     /// Then `register` must add it to that list. The cache cannot change in between.
-    pub fn add_late_subscriber<S>(
+    pub fn add_listener_after_replaying_state<S>(
         &self,
         mut listener: S,
         notify: impl Fn(&mut S, KvCacheEvent<'_>, &CacheContents),
         register: impl FnOnce(S),
     ) {
         let _no_changes = lock_ignoring_poison(&self.inner.subscribers);
-        self.replay_state_to(|event, contents| notify(&mut listener, event, contents));
+        self.send_initial_events_to_subscriber(|event, contents| {
+            notify(&mut listener, event, contents);
+        });
         register(listener);
     }
 
-    fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
+    fn send_initial_events_to_subscriber(
+        &self,
+        mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents),
+    ) {
         let contents = self.inner.contents();
         if contents.revision > 0 {
             subscriber(KvCacheEvent::Listed, &contents);
@@ -190,8 +195,8 @@ impl KvCache {
     }
 
     /// Returns whether the keys have been loaded for the first time, and the subscribers notified.
-    pub fn has_initial_list(&self) -> bool {
-        lock_ignoring_poison(&self.inner.progress).has_listed()
+    pub fn has_finished_initial_load(&self) -> bool {
+        lock_ignoring_poison(&self.inner.progress).has_loaded_keys_once()
     }
 
     /// Returns whether the keys have been loaded and the store is currently connected. The cache
@@ -217,18 +222,18 @@ impl KvCache {
     /// Fails if the read fails or times out. To check the connection without waiting, use
     /// [`KvCache::is_disconnected`].
     pub fn wait_until_current(&self) -> KvResult<()> {
-        self.wait_until_current_with(&*self.inner.store.get_or_open()?)
+        self.wait_until_synced_using_store_handle(&*self.inner.store.get_or_open()?)
     }
 
     /// Like [`KvCache::wait_until_current`], but reads through the caller's handle to the cached
     /// store, which may have shorter timeouts.
-    pub fn wait_until_current_with(&self, store: &dyn Kv) -> KvResult<()> {
+    pub fn wait_until_synced_using_store_handle(&self, store: &dyn Kv) -> KvResult<()> {
         self.inner.wait_until_current(store)
     }
 
     /// Runs `read` on the current contents, without copying or waiting. Updates are blocked until
     /// it returns.
-    pub fn read_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
+    pub fn with_read_locked_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
         read(&self.inner.contents())
     }
 

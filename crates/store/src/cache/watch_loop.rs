@@ -2,7 +2,7 @@
 //!
 //! After a broken connection, a new watch continues from the cache's revision. The keys are listed
 //! anew if the store has compacted that part of its history, or has been restored from a backup and
-//! reached that revision again by other changes, which `history_matches` detects.
+//! reached that revision again by other changes, which `store_history_matches_cache` detects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,7 +79,11 @@ fn read_at_revision(
 
 /// Adds the keys of `range` to `contents`, page by page. All pages are read at the revision of
 /// `contents`; if that is 0, the first page sets it.
-fn list_range_into(store: &dyn Kv, range: &KeyRange, contents: &mut CacheContents) -> KvResult<()> {
+fn load_key_range_into_cache_contents(
+    store: &dyn Kv,
+    range: &KeyRange,
+    contents: &mut CacheContents,
+) -> KvResult<()> {
     let mut request =
         RangeRequest::for_range(range.key.clone(), range.end.clone()).with_limit(LIST_PAGE_KEYS);
     loop {
@@ -114,9 +118,9 @@ impl CacheInner {
         let watch = Arc::clone(&store).watch(&covering_range, start_revision, &self.waker)?;
 
         if must_list {
-            self.list_all_keys(&*store)?;
-        } else if self.history_matches(&*store)? {
-            self.mark_resumed();
+            self.reload_cache_from_store(&*store)?;
+        } else if self.store_history_matches_cache(&*store)? {
+            self.mark_reconnected_and_notify_subscribers();
         } else {
             return Err(MUST_LIST_AGAIN);
         }
@@ -138,12 +142,12 @@ impl CacheInner {
         }
     }
 
-    fn list_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
+    fn reload_cache_from_store(&self, store: &dyn Kv) -> KvResult<()> {
         let min_read_revision_before = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
 
         for range in &self.ranges {
-            list_range_into(store, range, &mut new_contents)?;
+            load_key_range_into_cache_contents(store, range, &mut new_contents)?;
         }
 
         let revision = new_contents.revision;
@@ -166,7 +170,7 @@ impl CacheInner {
 
     /// Returns whether the store still has the history that the cached contents came from. A store
     /// restored from a backup may have reached the cached revision again with different changes.
-    fn history_matches(&self, store: &dyn Kv) -> KvResult<bool> {
+    fn store_history_matches_cache(&self, store: &dyn Kv) -> KvResult<bool> {
         let contents = self.contents();
         let revision = contents.revision;
         let newest = contents.last_modified_key();
@@ -178,13 +182,13 @@ impl CacheInner {
             is_equal = read_at_revision(store, request, revision)?.kvs == [newest];
         }
         for range in &self.ranges {
-            let count = read_at_revision(store, range.count_request(), revision)?.count;
+            let count = read_at_revision(store, range.build_key_count_request(), revision)?.count;
             is_equal &= count == self.contents().count_keys(range);
         }
         Ok(is_equal)
     }
 
-    fn mark_resumed(&self) {
+    fn mark_reconnected_and_notify_subscribers(&self) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         if lock_ignoring_poison(&self.progress).state == ConnectionState::Lost {
             self.update_progress(|progress| progress.state = ConnectionState::Current);

@@ -39,7 +39,11 @@ impl<V: ?Sized> SelfSignedAwareVerifier<V> {
     /// Returns whether `certificate` is a trusted CA that was rejected only for being a CA. webpki
     /// reports that error after checking the validity period, but before checking the issuer and
     /// the names.
-    fn is_trusted_self_signed(&self, certificate: &CertificateDer<'_>, error: &TlsError) -> bool {
+    fn is_trusted_ca_rejected_as_leaf_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        error: &TlsError,
+    ) -> bool {
         let TlsError::InvalidCertificate(CertificateError::Other(cause)) = error else {
             return false;
         };
@@ -114,7 +118,7 @@ impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
     ) -> std::result::Result<ServerCertVerified, TlsError> {
         let inner = &self.inner;
         match inner.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            Err(error) if self.is_trusted_self_signed(certificate, &error) => {
+            Err(error) if self.is_trusted_ca_rejected_as_leaf_cert(certificate, &error) => {
                 // webpki gave up before it compared the server's name, so that is still to be done.
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
@@ -147,7 +151,7 @@ impl ClientCertVerifier for SelfSignedAwareVerifier<dyn ClientCertVerifier> {
     ) -> std::result::Result<ClientCertVerified, TlsError> {
         let inner = &self.inner;
         match inner.verify_client_cert(certificate, intermediates, now) {
-            Err(error) if self.is_trusted_self_signed(certificate, &error) => {
+            Err(error) if self.is_trusted_ca_rejected_as_leaf_cert(certificate, &error) => {
                 Ok(ClientCertVerified::assertion())
             }
             result => result,

@@ -72,7 +72,7 @@ impl KvClientConfig {
         // Divide the time so that even the last attempt starts with a share of it left.
         let stagger = NEXT_MEMBER_DIAL_DELAY.min(time_limit / member_count.saturating_add(1));
 
-        let race = config.race_members(transport.clone(), stagger);
+        let race = config.connect_to_fastest_store_member(transport.clone(), stagger);
         match timeout(time_limit, race).await {
             Ok(result) => result,
             Err(_) => {
@@ -84,13 +84,13 @@ impl KvClientConfig {
     /// Connects to the members in parallel, starting one more attempt every `stagger`. Returns the
     /// result of the first attempt to finish, so that a frozen or unreachable member does not use
     /// up the timeout.
-    async fn race_members(
+    async fn connect_to_fastest_store_member(
         mut self,
         first_transport: FailoverTransport,
         stagger: Duration,
     ) -> Result<EtcdConnection> {
         let mut attempts = JoinSet::new();
-        attempts.spawn(self.start_attempt(first_transport));
+        attempts.spawn(self.build_connection_attempt_future(first_transport));
 
         loop {
             tokio::select! {
@@ -102,14 +102,14 @@ impl KvClientConfig {
             if has_untried_member {
                 // A transport tries the first endpoint first, so move the next member there.
                 self.endpoints.rotate_left(1);
-                attempts.spawn(self.start_attempt(self.build_transport()?));
+                attempts.spawn(self.build_connection_attempt_future(self.build_transport()?));
             }
         }
     }
 
     /// Builds the future of one connection attempt through `transport`. `use<>` says that the
     /// future does not borrow `self`, so that it can be spawned.
-    fn start_attempt(
+    fn build_connection_attempt_future(
         &self,
         transport: FailoverTransport,
     ) -> impl Future<Output = Result<EtcdConnection>> + use<> {

@@ -2,7 +2,7 @@
 //!
 //! Whether a failed write may be tried at another member depends on whether it may have taken
 //! effect. Three predicates answer that, and each includes the one before. `was_not_sent` means
-//! that no member got the call. `was_not_executed` adds calls that a member turned away.
+//! that no member got the call. `was_call_certainly_not_executed` adds calls that a member turned away.
 //! `is_member_unavailable` adds timeouts and broken connections, after which the call may have run.
 //!
 //! etcd gives many different errors the same gRPC code, so most are recognised by their text.
@@ -58,7 +58,7 @@ pub(super) fn is_auth_disabled(status: &Status) -> bool {
 }
 
 /// Returns whether the call was certainly not executed, so that it is safe to retry at any member.
-pub fn was_not_executed(status: &Status) -> bool {
+pub fn was_call_certainly_not_executed(status: &Status) -> bool {
     was_not_sent(status)
         || [LEARNER_UNSUPPORTED_MESSAGE, TOO_MANY_REQUESTS_MESSAGE].contains(&status.message())
 }
@@ -69,7 +69,9 @@ pub fn is_member_unavailable(status: &Status) -> bool {
     let has_unavailable_code =
         matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     // A transport error has a source, while an error sent by the member has none.
-    has_unavailable_code || was_not_executed(status) || std::error::Error::source(status).is_some()
+    has_unavailable_code
+        || was_call_certainly_not_executed(status)
+        || std::error::Error::source(status).is_some()
 }
 
 pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status) -> KvError {

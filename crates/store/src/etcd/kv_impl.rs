@@ -90,7 +90,7 @@ impl Kv for EtcdKv {
 
             match self.status_to_kv_error(&status) {
                 KvError::LeaseExists if maybe_executed && is_random_id => {
-                    self.recover_grant(id).await
+                    self.rebuild_lost_lease_grant_response(id).await
                 }
                 _ if maybe_executed => Err(self.unknown_outcome_error(&status)),
                 error => Err(error),
@@ -147,7 +147,7 @@ impl EtcdKv {
     }
 
     /// Rebuilds the lost response to the grant of the lease `id`.
-    async fn recover_grant(&self, id: LeaseId) -> KvResult<LeaseGrant> {
+    async fn rebuild_lost_lease_grant_response(&self, id: LeaseId) -> KvResult<LeaseGrant> {
         let with_keys = false;
         let lease = self.query_lease_ttl(id, with_keys).await?;
         Ok(LeaseGrant { id: lease.id, ttl: lease.granted_ttl, revision: lease.revision })

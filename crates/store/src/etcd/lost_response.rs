@@ -11,7 +11,7 @@
 //! A transaction that has not run may still be in flight, and could run after the search. The
 //! *fence* prevents that. Where possible, the transaction requires that a key unique to it, the
 //! fence key, is missing. Before searching, the writer creates that key, so a late transaction
-//! fails. Start at `CommitMarkedTxn::new` and `fence_and_recover_response`.
+//! fails. Start at `CommitMarkedTxn::new` and `block_late_txn_and_recover_response`.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -68,7 +68,7 @@ impl<'a> Marker<'a> {
     }
 
     /// Adds the marker's put to `branch` if it writes and has room.
-    fn add_to_branch(&self, branch: &mut Vec<Op>, suffix: &str) {
+    fn add_marker_put_to_txn_branch(&self, branch: &mut Vec<Op>, suffix: &str) {
         let nonce = &self.nonce;
         if has_write(branch) && has_room(branch) {
             branch.push(Op::put(self.key, format!("{nonce}{suffix}")));
@@ -82,7 +82,7 @@ impl<'a> Marker<'a> {
 
     /// Returns whether `value` was written by the success branch, or `None` if another transaction
     /// wrote it.
-    fn parse_succeeded(&self, value: &[u8]) -> Option<bool> {
+    fn parse_txn_outcome_from_marker(&self, value: &[u8]) -> Option<bool> {
         let suffix = value.strip_prefix(self.nonce.as_bytes())?;
         if suffix == SUCCESS_SUFFIX.as_bytes() {
             Some(true)
@@ -128,14 +128,14 @@ impl<'a> CommitMarkedTxn<'a> {
         let mut fence_key = None;
 
         if let Some(marker) = &marker {
-            marker.add_to_branch(&mut txn.success, SUCCESS_SUFFIX);
-            marker.add_to_branch(&mut txn.failure, FAILURE_SUFFIX);
+            marker.add_marker_put_to_txn_branch(&mut txn.success, SUCCESS_SUFFIX);
+            marker.add_marker_put_to_txn_branch(&mut txn.failure, FAILURE_SUFFIX);
 
             // Once the fence key exists, the added compare fails and the failure branch runs, so
             // that branch must not write.
             let can_fence = has_room(&txn.compares) && !has_write(&original.failure);
             if can_fence {
-                txn.compares.push(Compare::key_missing(marker.fence_key()));
+                txn.compares.push(Compare::key_missing_txn_guard(marker.fence_key()));
                 fence_key = Some(marker.fence_key());
             }
         }
@@ -144,7 +144,7 @@ impl<'a> CommitMarkedTxn<'a> {
     }
 
     /// Returns whether every branch that writes had room for the marker.
-    fn can_mark_all_writes(&self) -> bool {
+    fn has_room_for_marker_in_writing_branches(&self) -> bool {
         let can_mark = |branch: &[Op]| has_room(branch) || !has_write(branch);
         can_mark(&self.original.success) && can_mark(&self.original.failure)
     }
@@ -178,7 +178,7 @@ impl EtcdKv {
     /// - The marker is not found, but there is no fence: it may yet write, which is an error.
     /// - The transaction has no marker, or its history cannot be searched or replayed: that is an
     ///   error too.
-    pub(super) async fn fence_and_recover_response(
+    pub(super) async fn block_late_txn_and_recover_response(
         &self,
         sent: &CommitMarkedTxn<'_>,
     ) -> KvResult<Option<TxnResponse>> {
@@ -224,7 +224,7 @@ impl EtcdKv {
         sent: &CommitMarkedTxn<'_>,
     ) -> KvResult<Option<TxnResponse>> {
         let marker = match &sent.marker {
-            Some(marker) if sent.can_mark_all_writes() => marker,
+            Some(marker) if sent.has_room_for_marker_in_writing_branches() => marker,
             // Without a marker in every writing branch, not finding the marker would prove nothing.
             _ => return Err(unknown_outcome_error("the change has no mark")),
         };
@@ -238,7 +238,7 @@ impl EtcdKv {
                 return Ok(None);
             };
 
-            if let Some(succeeded) = marker.parse_succeeded(&pair.value) {
+            if let Some(succeeded) = marker.parse_txn_outcome_from_marker(&pair.value) {
                 let response =
                     self.rebuild_txn_response(sent, pair.mod_revision, succeeded).await?;
                 return Ok(Some(response));

@@ -23,7 +23,7 @@ pub use coalescing_stream::WriteCoalescingStream;
 pub use connection::{EtcdConnection, new_channel_with_first_request};
 pub use grpc_error::{
     is_auth_token_error_text, is_member_unavailable, is_permission_denied, status_to_user_error,
-    was_not_executed,
+    was_call_certainly_not_executed,
 };
 pub use namespace::KeyNamespace;
 pub use store::EtcdKv;

@@ -158,7 +158,7 @@ mod tests {
         let is_empty_key_error =
             |result: crate::KvResult<Txn>| matches!(result, Err(KvError::EmptyKey));
         assert!(is_empty_key_error(
-            namespace.add_prefix_to_txn(Txn::when([Compare::key_missing("")]))
+            namespace.add_prefix_to_txn(Txn::when([Compare::key_missing_txn_guard("")]))
         ));
         assert!(is_empty_key_error(
             namespace.add_prefix_to_txn(Txn::unconditional([Op::put("", "v")]))

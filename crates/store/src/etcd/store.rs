@@ -47,7 +47,7 @@ const SPACE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// runtime, so it works from any thread.
 ///
 /// Reads are retried at other members until one responds or a deadline passes. If the response to a
-/// transaction is lost, the client looks up its outcome (see [`EtcdKv::with_marker_key`]), and
+/// transaction is lost, the client looks up its outcome (see [`EtcdKv::with_txn_commit_marker_key`]), and
 /// retries only if the transaction was not applied and never will be.
 pub struct EtcdKv {
     /// The private runtime; `None` only during `drop`.
@@ -108,7 +108,7 @@ impl EtcdKv {
     /// Makes writing transactions also put `key`, so that the outcome of a transaction whose
     /// response was lost can be looked up. Several writers may share the key.
     #[must_use]
-    pub fn with_marker_key(mut self, key: impl Into<Vec<u8>>) -> Self {
+    pub fn with_txn_commit_marker_key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.marker_key = Some(key.into());
         self
     }
@@ -241,7 +241,8 @@ impl EtcdKv {
             // The member failed, but the write may have gone through first. Find out before sending
             // it again.
             if is_write
-                && let Some(response) = self.find_lost_response(&marked_txn, &status).await?
+                && let Some(response) =
+                    self.recover_response_if_write_ran(&marked_txn, &status).await?
             {
                 return Ok(response);
             }
@@ -262,17 +263,17 @@ impl EtcdKv {
 
     /// Returns the response of a write that ran although it failed with `status`. `None` means that
     /// it has not run and never will, so it may be sent again.
-    async fn find_lost_response(
+    async fn recover_response_if_write_ran(
         &self,
         marked_txn: &CommitMarkedTxn<'_>,
         status: &Status,
     ) -> KvResult<Option<TxnResponse>> {
-        if grpc_error::was_not_executed(status) {
+        if grpc_error::was_call_certainly_not_executed(status) {
             return Ok(None);
         }
 
         tracing::debug!("looking up a change: {}", status.message());
-        self.fence_and_recover_response(marked_txn)
+        self.block_late_txn_and_recover_response(marked_txn)
             .await
             .map_err(|_| self.unknown_outcome_error(status))
     }
@@ -331,7 +332,7 @@ impl EtcdKv {
 
             // This attempt may have taken effect without an answer. Remember that, even if a later
             // attempt is cleanly rejected.
-            if !grpc_error::was_not_executed(&status) {
+            if !grpc_error::was_call_certainly_not_executed(&status) {
                 maybe_executed = true;
             }
             if !backoff.sleep_before_retry().await {

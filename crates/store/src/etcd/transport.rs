@@ -152,7 +152,7 @@ impl FailoverTransport {
     /// a call that has no timeout.
     pub async fn switch_to_next_member(&self) {
         let generation = self.inner.connection.lock().await.generation;
-        self.inner.abandon_connection(generation).await;
+        self.inner.drop_connection_and_select_next_member(generation).await;
     }
 
     pub async fn ensure_connected(&self) -> Result<()> {
@@ -274,7 +274,7 @@ impl TransportInner {
 
     /// Drops the connection `generation` and advances to the next member, unless that connection
     /// has already been replaced.
-    async fn abandon_connection(&self, generation: u64) {
+    async fn drop_connection_and_select_next_member(&self, generation: u64) {
         let mut connection = self.connection.lock().await;
         if connection.generation == generation && connection.channel.is_some() {
             connection.channel = None;
@@ -301,7 +301,7 @@ impl TransportInner {
             Err(_) => true,
         };
         if has_member_failed {
-            self.abandon_connection(generation).await;
+            self.drop_connection_and_select_next_member(generation).await;
         }
         result
     }

@@ -42,7 +42,7 @@ struct EtcdWatch {
     /// Becomes readable when another thread wakes the watch.
     waker_socket: UnixDatagram,
     /// Whether the member answers a progress request only after sending all earlier events: see
-    /// [`supports_ordered_progress`].
+    /// [`etcd_version_sends_progress_after_events`].
     can_request_progress: bool,
     /// The client that owns the runtime. It is declared last, so that the runtime outlives `stream`
     /// and `waker_socket`.
@@ -76,8 +76,9 @@ impl WatchableKv for EtcdKv {
             Ok(EtcdWatch {
                 stream,
                 waker_socket: UnixDatagram::from_std(waker_socket)?,
-                can_request_progress: status
-                    .is_ok_and(|response| supports_ordered_progress(&response.get_ref().version)),
+                can_request_progress: status.is_ok_and(|response| {
+                    etcd_version_sends_progress_after_events(&response.get_ref().version)
+                }),
                 kv: Arc::clone(&self),
             })
         })?;
@@ -189,7 +190,8 @@ impl KvWatch for EtcdWatch {
                 batch.events.extend(events);
 
                 if !response.fragment {
-                    batch.revision = batch_revision(&batch.events, response.header.as_ref());
+                    batch.revision =
+                        revision_reached_by_event_batch(&batch.events, response.header.as_ref());
                     return Ok(batch);
                 }
             }
@@ -209,7 +211,10 @@ fn request_progress(requests: &mpsc::Sender<pb::WatchRequest>) {
 
 /// Returns the revision that a batch reaches: that of its last event, or else the header's. When
 /// past events are replayed, the header has the store's current revision, which may be later.
-fn batch_revision(events: &[KvEvent], header: Option<&pb::ResponseHeader>) -> Revision {
+fn revision_reached_by_event_batch(
+    events: &[KvEvent],
+    header: Option<&pb::ResponseHeader>,
+) -> Revision {
     match events.last() {
         Some(event) => event.kv.mod_revision,
         None => header_to_revision(header),
@@ -231,7 +236,7 @@ fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
 /// Returns whether this etcd version answers a progress request only after sending all events up to
 /// the reported revision. Before 3.4.31 and 3.5.13, the response can overtake events, or never
 /// arrive.
-fn supports_ordered_progress(version: &str) -> bool {
+fn etcd_version_sends_progress_after_events(version: &str) -> bool {
     let numbers = version.split(['.', '-']).map_while(|part| part.parse().ok());
     match numbers.collect::<Vec<u32>>()[..] {
         [3, 4, patch, ..] => patch >= 31,
@@ -243,15 +248,15 @@ fn supports_ordered_progress(version: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::supports_ordered_progress;
+    use super::etcd_version_sends_progress_after_events;
 
     #[test]
     fn only_newer_releases_are_asked_for_progress() {
         for version in ["3.4.31", "3.5.13", "3.5.30", "3.6.0-rc.1", "4.0.0"] {
-            assert!(supports_ordered_progress(version), "{version}");
+            assert!(etcd_version_sends_progress_after_events(version), "{version}");
         }
         for version in ["3.3.27", "3.4.23", "3.5.12", "", "next"] {
-            assert!(!supports_ordered_progress(version), "{version}");
+            assert!(!etcd_version_sends_progress_after_events(version), "{version}");
         }
     }
 }

@@ -127,7 +127,7 @@ impl<D: StorageFile> StorageEngine<D> {
         // The checkpoint's generation tells which journal entries are valid.
         let mut tables = MvccTables::new(read_txn.as_ref());
         let generation = tables.checkpoint_generation()?;
-        let mut journal = JournalCursor::for_generation(generation);
+        let mut journal = JournalCursor::cursor_at_start_of_journal_generation(generation);
         if is_initialized {
             journal.replay_new_entries(&**disk, &mut tables, INITIAL_JOURNAL_READ_BYTES)?;
         }
@@ -150,7 +150,9 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        if !self.has_latest_checkpoint()? || !self.journal.matches_disk(&*self.disk)? {
+        if !self.has_latest_checkpoint()?
+            || !self.journal.is_last_read_entry_still_on_disk(&*self.disk)?
+        {
             return Ok(false);
         }
 
@@ -195,10 +197,10 @@ impl<D: StorageFile> StorageEngine<D> {
         let mut rows = rows.peekable();
         let mut generation = FIRST_GENERATION;
         loop {
-            let mut tables = collect_import_batch(&mut rows)?;
+            let mut tables = load_next_import_rows_into_memory(&mut rows)?;
             checkpoint_db::checkpoint_tables_into_redb(&disk, &mut tables, generation)?;
             if rows.peek().is_none() {
-                return mark_database_present(&*disk);
+                return write_has_database_flag_to_file_header(&*disk);
             }
             generation += 1;
         }
@@ -267,7 +269,7 @@ impl<D: StorageFile> StorageEngine<D> {
         let follows_first_checkpoint =
             self.generation == FIRST_GENERATION && self.journal.is_empty();
         if follows_first_checkpoint {
-            mark_database_present(&*self.disk)?;
+            write_has_database_flag_to_file_header(&*self.disk)?;
         }
 
         let sync = mode == WriteMode::Synced;
@@ -297,7 +299,7 @@ impl<D: StorageFile> StorageEngine<D> {
 
         // The file's header announces the database only now that the database is complete.
         if is_first_checkpoint {
-            mark_database_present(&*self.disk)?;
+            write_has_database_flag_to_file_header(&*self.disk)?;
         }
 
         match Self::load_or_repair(&self.disk) {
@@ -311,7 +313,7 @@ impl<D: StorageFile> StorageEngine<D> {
 }
 
 /// Collects the next rows in memory, as many as one checkpoint of an import writes.
-fn collect_import_batch(
+fn load_next_import_rows_into_memory(
     rows: &mut impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<MvccTables> {
     const IMPORT_BATCH_BYTES: usize = 16 << 20;
@@ -329,7 +331,7 @@ fn collect_import_batch(
 }
 
 /// Durably records in the file's header that the file has a redb database.
-fn mark_database_present(disk: &impl StorageFile) -> KvResult<()> {
+fn write_has_database_flag_to_file_header(disk: &impl StorageFile) -> KvResult<()> {
     let has_database = true;
     file_header::write(disk, has_database)?;
     Ok(disk.sync()?)

@@ -44,7 +44,7 @@ pub(super) struct JournalCursor {
 
 impl JournalCursor {
     /// Returns a cursor at the start of the journal that belongs to redb's `generation`.
-    pub(super) fn for_generation(generation: u64) -> Self {
+    pub(super) fn cursor_at_start_of_journal_generation(generation: u64) -> Self {
         Self {
             last_checksum: xxh3_64_with_seed(b"journal", generation),
             last_entry_offset: 0,
@@ -58,7 +58,10 @@ impl JournalCursor {
 
     /// Returns whether the last entry that was read is still on disk. It may not be, if an older
     /// file has been copied over the store.
-    pub(super) fn matches_disk(&self, disk: &impl StorageFile) -> io::Result<bool> {
+    pub(super) fn is_last_read_entry_still_on_disk(
+        &self,
+        disk: &impl StorageFile,
+    ) -> io::Result<bool> {
         if self.is_empty() {
             return Ok(true);
         }

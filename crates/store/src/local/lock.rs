@@ -65,7 +65,7 @@ impl StoreFileLock {
 
     /// Locks an already open file without waiting. Returns `None` if another process holds a
     /// conflicting lock, or the file is no longer at `path`.
-    pub(super) fn try_reacquire(
+    pub(super) fn try_relock_open_store_file(
         file: &Arc<File>,
         path: &Path,
         inode: UniqueFileId,

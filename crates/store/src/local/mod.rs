@@ -214,7 +214,7 @@ impl LocalKv {
                 let Some(engine) = StorageEngine::open_read_only(source).map_err(add_path)? else {
                     // The file needs crash recovery, for which the shared lock is in the way.
                     drop(lock);
-                    return self.recover_for_reading();
+                    return self.recover_from_crash_on_disk_or_in_memory();
                 };
                 engine
             }
@@ -226,7 +226,7 @@ impl LocalKv {
 
     /// Runs crash recovery under the exclusive lock, or failing that, on a copy in memory. If both
     /// fail, returns the first error.
-    fn recover_for_reading(&self) -> KvResult<Option<LockedEngine>> {
+    fn recover_from_crash_on_disk_or_in_memory(&self) -> KvResult<Option<LockedEngine>> {
         let cached = None;
         match self.lock_and_load_engine(cached, FlockMode::Exclusive) {
             Ok(recovered) => Ok(recovered),
@@ -242,7 +242,12 @@ impl LocalKv {
         mode: FlockMode,
     ) -> KvResult<Option<StoreFileLock>> {
         if let Some(cached) = cached {
-            let lock = StoreFileLock::try_reacquire(&cached.file, &self.path, cached.inode, mode)?;
+            let lock = StoreFileLock::try_relock_open_store_file(
+                &cached.file,
+                &self.path,
+                cached.inode,
+                mode,
+            )?;
             if lock.is_some() {
                 return Ok(lock);
             }

@@ -9,7 +9,7 @@ use super::STORE_FILE_NAME;
 pub const PLACEHOLDER_FILE_TEXT: &str =
     "The store of this host is a member of a cluster: see `netpipe kv serve`.\n";
 
-pub fn is_taken_over_by_member(state_dir: &Path) -> bool {
+pub fn is_embedded_store_taken_over_by_server(state_dir: &Path) -> bool {
     let path = state_dir.join(STORE_FILE_NAME);
     let has_placeholder_len = fs::metadata(&path)
         .is_ok_and(|metadata| metadata.len() == PLACEHOLDER_FILE_TEXT.len() as u64);

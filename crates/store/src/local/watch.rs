@@ -154,7 +154,7 @@ impl LocalWatch {
     }
 
     /// Waits until a burst of writes has ended, or until woken.
-    fn wait_for_writes(&self) -> KvResult<()> {
+    fn wait_for_end_of_write_burst(&self) -> KvResult<()> {
         let files = [self.inotify.as_fd(), self.waker_socket.as_fd()];
         wait_until_readable(&files, None)?;
         let first_write = Instant::now();
@@ -176,7 +176,7 @@ impl LocalWatch {
 impl KvWatch for LocalWatch {
     fn next_batch(&mut self) -> KvResult<WatchBatch> {
         if !self.has_unread_events {
-            self.wait_for_writes()?;
+            self.wait_for_end_of_write_burst()?;
             self.refresh_inotify_watches()?;
         }
 

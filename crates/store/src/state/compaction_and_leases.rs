@@ -20,7 +20,7 @@ pub fn mark_old_revisions_compacted(tables: &mut MvccTables, retained: Revision)
     let mut writer = MvccWriter::begin_and_expire_leases(tables, time_before_any_expiry)?;
     let oldest = writer.meta.revision - retained;
     if oldest > writer.meta.compacted {
-        writer.mark_compacted(oldest)?;
+        writer.set_compacted_revision_without_purging(oldest)?;
     }
     writer.finish();
     Ok(())
@@ -30,7 +30,7 @@ impl MvccWriter<'_> {
     /// Compacts at `revision`: deletes the changes before it, with the versions that they
     /// superseded. Returns the current revision. The events of `revision` itself stay available.
     pub fn compact(&mut self, revision: Revision) -> KvResult<Revision> {
-        let current = self.mark_compacted(revision)?;
+        let current = self.set_compacted_revision_without_purging(revision)?;
         let end = encode_change_log_key(revision, 0);
         let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
 
@@ -52,7 +52,10 @@ impl MvccWriter<'_> {
 
     /// Like [`MvccWriter::compact`], but only records `revision`, so that readers refuse earlier
     /// ones. The obsolete rows are left for [`super::purge_compacted_rows`].
-    pub fn mark_compacted(&mut self, revision: Revision) -> KvResult<Revision> {
+    pub fn set_compacted_revision_without_purging(
+        &mut self,
+        revision: Revision,
+    ) -> KvResult<Revision> {
         if revision <= self.meta.compacted {
             return Err(KvError::Compacted);
         }
@@ -98,7 +101,7 @@ impl MvccWriter<'_> {
         }
         self.tables.delete_lease(id)?;
         self.touched = true;
-        self.end_revision();
+        self.advance_revision_if_anything_changed();
         Ok(self.meta.revision)
     }
 

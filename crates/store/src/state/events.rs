@@ -126,7 +126,7 @@ pub(super) fn decode_version_metadata(row: &[u8]) -> KvResult<KeyValue> {
     decode_mvcc_version(&no_key, row, with_value)
 }
 
-fn scan_cost(row: &[u8]) -> usize {
+fn scan_budget_cost_of_row(row: &[u8]) -> usize {
     1 + row.len() / ROW_LOOKUP_COST_BYTES
 }
 
@@ -160,7 +160,7 @@ impl MvccReader<'_> {
                 break;
             }
             last_revision = revision;
-            cost += scan_cost(row.value());
+            cost += scan_budget_cost_of_row(row.value());
 
             let change = ChangeLogRow::decode(row.value())?;
             if span.contains(change.key) {
@@ -224,7 +224,7 @@ impl MvccReader<'_> {
         let Some(superseded_by) = self.tables().history.get(&history_key)? else {
             return Ok(None);
         };
-        let row = self.tables().find_superseding_change(superseded_by.value())?;
+        let row = self.tables().find_change_that_replaced_key_version(superseded_by.value())?;
         let change = ChangeLogRow::decode(row.value())?;
         decode_full_version(key, change.previous_version).map(Some)
     }

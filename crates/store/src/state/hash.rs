@@ -49,7 +49,7 @@ impl HashAccumulator {
 
     /// Adds a row of `table` to the hash. Skips key versions newer than the hashed revision, and
     /// the `history` and `meta` tables, which can differ between members.
-    fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
+    fn add_table_row_to_hash(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE => {
                 let mod_revision = decode_version_metadata(row)?.mod_revision;
@@ -137,7 +137,7 @@ impl MvccReader<'_> {
             if tables.contains(&name) {
                 for entry in rows.range(UNBOUNDED_RANGE)? {
                     let (key, row) = entry?;
-                    accumulator.add_row(name, key.value(), row.value())?;
+                    accumulator.add_table_row_to_hash(name, key.value(), row.value())?;
                 }
             }
         }

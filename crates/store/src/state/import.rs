@@ -83,7 +83,11 @@ impl<'t> HistoryImporter<'t> {
         }
         let change =
             ChangeLogRow { kind, key, previous_version: old_row.as_deref().unwrap_or_default() };
-        self.log_change(&encode_change_log_key(revision, sub), &change, old_version.mod_revision)
+        self.write_change_log_and_history_rows(
+            &encode_change_log_key(revision, sub),
+            &change,
+            old_version.mod_revision,
+        )
     }
 
     fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
@@ -101,7 +105,7 @@ impl<'t> HistoryImporter<'t> {
     /// Writes a change to the `changes` table. If the change replaced a key version, also writes a
     /// `history` row that points from that version to the change. `replaced_revision` is that
     /// version's mod revision, or 0.
-    fn log_change(
+    fn write_change_log_and_history_rows(
         &mut self,
         change_key: &[u8],
         change: &ChangeLogRow<'_>,

@@ -332,7 +332,7 @@ enum NextKeyIn {
 
 impl MergedRowIter<'_> {
     /// Returns where the next key is, or `None` at the end. An error from redb comes before any key.
-    fn locate_next_key(&mut self) -> Option<NextKeyIn> {
+    fn which_layer_has_next_key(&mut self) -> Option<NextKeyIn> {
         let base = self.base.as_mut().and_then(Peekable::peek);
         Some(match (base, self.layers.peek()) {
             (None, None) => return None,
@@ -354,7 +354,7 @@ impl<'a> Iterator for MergedRowIter<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            match self.locate_next_key()? {
+            match self.which_layer_has_next_key()? {
                 NextKeyIn::Base => {
                     let entry = self.base.as_mut()?.next()?;
                     let row = entry.map(|(key, row)| (RowBytes::Base(key), RowBytes::Base(row)));

@@ -70,7 +70,8 @@ pub(super) fn list_expired(
     let mut expired = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, _) = entry?;
-        let (deadline, rest) = split_leading_unix_millis(strip_row_kind(key.value()))?;
+        let (deadline, rest) =
+            split_leading_unix_millis(strip_row_kind_byte_from_key(key.value()))?;
         let (id, _) = split_leading_i64(rest)?;
         expired.push((deadline, id));
     }
@@ -108,7 +109,7 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
     let mut ids = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, row) = entry?;
-        let (id, _) = split_leading_i64(strip_row_kind(key.value()))?;
+        let (id, _) = split_leading_i64(strip_row_kind_byte_from_key(key.value()))?;
         if LeaseRow::decode(row.value())?.deadline > now {
             ids.push(id);
         }
@@ -118,7 +119,7 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
     Ok(ids)
 }
 
-fn strip_row_kind(key: &[u8]) -> &[u8] {
+fn strip_row_kind_byte_from_key(key: &[u8]) -> &[u8] {
     key.get(1..).unwrap_or_default()
 }
 

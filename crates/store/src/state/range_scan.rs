@@ -161,14 +161,14 @@ impl<'a> RangeScan<'a> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
-        let mut history_rows = self.resume_history(tables)?.peekable();
+        let mut history_rows = self.iter_history_rows_from_resume_key(tables)?.peekable();
 
         // Walk through `current`, and before each of its rows take the `history` rows that sort
         // earlier. That keeps the response in key order.
         if let Some(from) = self.resume_key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
-                let is_merged = self.merge_current_row(
+                let is_merged = self.add_older_versions_then_current_row(
                     tables,
                     &mut history_rows,
                     key.value(),
@@ -186,7 +186,10 @@ impl<'a> RangeScan<'a> {
         self.scan_history_until(tables, &mut history_rows, until, budget)
     }
 
-    fn resume_history<'t>(&mut self, tables: &'t MvccTables) -> KvResult<MergedRowIter<'t>> {
+    fn iter_history_rows_from_resume_key<'t>(
+        &mut self,
+        tables: &'t MvccTables,
+    ) -> KvResult<MergedRowIter<'t>> {
         let (span_start, span_end) = history_key_range(self.span);
         // `history_resume_key` starts out empty, which sorts before the requested range.
         if self.history_resume_key < span_start {
@@ -200,7 +203,7 @@ impl<'a> RangeScan<'a> {
 
     /// Adds a row of `current` to the response, after the old versions of smaller keys. Skips a row
     /// that is newer than the revision being read. Returns false if the budget ran out first.
-    fn merge_current_row(
+    fn add_older_versions_then_current_row(
         &mut self,
         tables: &MvccTables,
         history_rows: &mut Peekable<MergedRowIter<'_>>,
@@ -263,7 +266,8 @@ impl<'a> RangeScan<'a> {
                 Some(key) => {
                     // A `history` row does not hold the value. It points to the change that ended
                     // the version, and that change keeps the previous version.
-                    let ending_change = tables.find_superseding_change(row.value())?;
+                    let ending_change =
+                        tables.find_change_that_replaced_key_version(row.value())?;
                     let version = ChangeLogRow::decode(ending_change.value())?.previous_version;
                     self.add_row_to_response(&key, version, budget)?;
                 }

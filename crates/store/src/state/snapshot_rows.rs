@@ -72,7 +72,7 @@ pub fn encode_next_rows(
             let (key, value) = entry?;
             let key = key.value();
             let value = value.value();
-            if is_local_meta_row(name, key) {
+            if is_meta_row_excluded_from_snapshot(name, key) {
                 continue;
             }
 
@@ -279,7 +279,7 @@ impl MvccTables {
                 let key = key.value();
                 if name == LEASES_TABLE {
                     export_lease_row(key, row.value(), now, &mut export)?;
-                } else if !is_local_meta_row(name, key) {
+                } else if !is_meta_row_excluded_from_snapshot(name, key) {
                     export(key, row.value());
                 }
             }
@@ -312,7 +312,7 @@ fn export_lease_row(
 
 /// Returns whether a row describes the database file rather than the store's contents, and so
 /// belongs in no snapshot.
-fn is_local_meta_row(table_name: &str, key: &[u8]) -> bool {
+fn is_meta_row_excluded_from_snapshot(table_name: &str, key: &[u8]) -> bool {
     // Of the table `meta`, just the row with the store's revisions is copied.
     table_name == META_TABLE && key != REVISIONS_ROW_KEY
 }
@@ -348,7 +348,7 @@ mod tests {
             };
             writer.txn(&Txn::when([]).then([op])).unwrap();
         }
-        writer.mark_compacted(15).unwrap();
+        writer.set_compacted_revision_without_purging(15).unwrap();
         writer.finish();
 
         let txn = db.begin_write().unwrap();

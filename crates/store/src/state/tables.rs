@@ -159,7 +159,10 @@ impl MvccTables {
     }
 
     /// Returns the `changes` row that superseded a version, given the version's row in `history`.
-    pub(super) fn find_superseding_change(&self, history_row: &[u8]) -> KvResult<RowBytes<'_>> {
+    pub(super) fn find_change_that_replaced_key_version(
+        &self,
+        history_row: &[u8],
+    ) -> KvResult<RowBytes<'_>> {
         let row = self.changes.get(history_row)?;
         row.ok_or_else(|| damaged_store_error("a version of a key is missing"))
     }

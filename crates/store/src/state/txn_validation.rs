@@ -22,14 +22,14 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
         return Err(KvError::RequestTooLarge);
     }
-    check_requests(txn, MAX_TXN_OPS)
+    check_txn_keys_flags_and_op_counts(txn, MAX_TXN_OPS)
 }
 
 /// Checks that a transaction's requests are valid, and that no key is changed twice, by etcd's
 /// rules.
 pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     let no_op_limit = usize::MAX;
-    check_requests(txn, no_op_limit)?;
+    check_txn_keys_flags_and_op_counts(txn, no_op_limit)?;
 
     // Fast path: a single plain operation cannot change a key twice.
     let is_single_plain_op = txn.failure.is_empty()
@@ -39,8 +39,8 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
         return Ok(());
     }
 
-    collect_distinct_writes(&txn.success)?;
-    collect_distinct_writes(&txn.failure)?;
+    collect_writes_rejecting_duplicate_keys(&txn.success)?;
+    collect_writes_rejecting_duplicate_keys(&txn.failure)?;
     Ok(())
 }
 
@@ -48,7 +48,7 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
 /// operations is longer than `limit`. For a nested transaction, the limit is reduced by the length
 /// of its parent's longest list. One walk does all of this, so that the first fault decides the
 /// error.
-fn check_requests(txn: &Txn, limit: usize) -> KvResult<()> {
+fn check_txn_keys_flags_and_op_counts(txn: &Txn, limit: usize) -> KvResult<()> {
     let longest = txn.compares.len().max(txn.success.len()).max(txn.failure.len());
     let remaining = limit.checked_sub(longest).ok_or(KvError::TooManyOps)?;
     if txn.compares.iter().any(|compare| compare.key.is_empty()) {
@@ -63,7 +63,7 @@ fn check_requests(txn: &Txn, limit: usize) -> KvResult<()> {
                     return Err(KvError::EmptyKey);
                 }
             }
-            Op::Txn(nested) => check_requests(nested, remaining)?,
+            Op::Txn(nested) => check_txn_keys_flags_and_op_counts(nested, remaining)?,
         }
     }
     Ok(())
@@ -95,7 +95,7 @@ struct WriteSet<'a> {
 /// - A key may be deleted twice, because the second delete finds nothing.
 /// - Both branches of one nested transaction may change the same key.
 /// - A key put in a nested transaction may be deleted in a later nested transaction.
-fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
+fn collect_writes_rejecting_duplicate_keys(ops: &[Op]) -> KvResult<WriteSet<'_>> {
     let mut writes = WriteSet::default();
 
     // First the deletes, so that every put is checked against them.
@@ -116,7 +116,7 @@ fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
     // Last the puts, which are checked against everything else.
     for op in ops {
         if let Op::Put(put) = op {
-            writes.add_put(&put.key)?;
+            writes.add_put_key_rejecting_duplicate(&put.key)?;
         }
     }
     Ok(writes)
@@ -125,17 +125,17 @@ fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
 impl<'a> WriteSet<'a> {
     /// Adds the writes of both branches, without checking one branch against the other.
     fn add_nested_txn(&mut self, txn: &'a Txn) -> KvResult<()> {
-        let on_success = collect_distinct_writes(&txn.success)?;
-        let on_failure = collect_distinct_writes(&txn.failure)?;
+        let on_success = collect_writes_rejecting_duplicate_keys(&txn.success)?;
+        let on_failure = collect_writes_rejecting_duplicate_keys(&txn.failure)?;
         for &key in on_success.puts.union(&on_failure.puts) {
-            self.add_put(key)?;
+            self.add_put_key_rejecting_duplicate(key)?;
         }
         self.deletes.extend(on_success.deletes);
         self.deletes.extend(on_failure.deletes);
         Ok(())
     }
 
-    fn add_put(&mut self, key: &'a [u8]) -> KvResult<()> {
+    fn add_put_key_rejecting_duplicate(&mut self, key: &'a [u8]) -> KvResult<()> {
         if self.deletes.iter().any(|span| span.contains(key)) {
             return Err(KvError::DuplicateKey);
         }

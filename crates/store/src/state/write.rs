@@ -100,28 +100,32 @@ impl<'t> MvccWriter<'t> {
         // Evaluate all comparisons first, including those of nested transactions, so that the same
         // branches are checked and executed.
         let branches = choose_branches(self.tables, self.meta, txn)?;
-        self.check_branch(txn, &branches)?;
+        self.check_branch_leases_keys_and_revisions(txn, &branches)?;
 
         let mut response = self.execute_branch(txn, &branches)?;
-        self.end_revision();
+        self.advance_revision_if_anything_changed();
         response.revision = self.meta.revision;
         Ok(response)
     }
 
     /// Checks that the leases, keys and revisions that the chosen branch refers to exist, before
     /// anything is executed.
-    fn check_branch(&self, txn: &Txn, branches: &ChosenBranches) -> KvResult<()> {
+    fn check_branch_leases_keys_and_revisions(
+        &self,
+        txn: &Txn,
+        branches: &ChosenBranches,
+    ) -> KvResult<()> {
         // `branches.nested` has one entry for each nested transaction of the chosen branch, in
         // order.
         let mut nested = branches.nested.iter();
         for op in success_or_failure_ops(txn, branches.succeeded) {
             match op {
-                Op::Put(put) => self.check_put(put)?,
+                Op::Put(put) => self.check_put_lease_and_key_exist(put)?,
                 Op::Range(range) => read::validate_range_request(range, self.meta)?,
                 Op::DeleteRange(_) => {}
                 Op::Txn(nested_txn) => {
                     if let Some(nested_branches) = nested.next() {
-                        self.check_branch(nested_txn, nested_branches)?;
+                        self.check_branch_leases_keys_and_revisions(nested_txn, nested_branches)?;
                     }
                 }
             }
@@ -130,7 +134,7 @@ impl<'t> MvccWriter<'t> {
     }
 
     /// Checks that a put's lease exists, and its key too if the put keeps the value or the lease.
-    fn check_put(&self, put: &PutRequest) -> KvResult<()> {
+    fn check_put_lease_and_key_exist(&self, put: &PutRequest) -> KvResult<()> {
         if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
             return Err(KvError::LeaseNotFound);
         }
@@ -141,7 +145,7 @@ impl<'t> MvccWriter<'t> {
         Ok(())
     }
 
-    /// Executes the operations of the chosen branch, which `check_branch` has accepted.
+    /// Executes the operations of the chosen branch, which `check_branch_leases_keys_and_revisions` has accepted.
     fn execute_branch(&mut self, txn: &Txn, branches: &ChosenBranches) -> KvResult<TxnResponse> {
         let mut nested = branches.nested.iter();
         let mut responses = Vec::new();
@@ -177,7 +181,7 @@ impl<'t> MvccWriter<'t> {
 
     fn put(&mut self, put: &PutRequest) -> KvResult<PutResponse> {
         let revision = self.meta.revision + 1;
-        let prepared = self.prepare_put(put, revision)?;
+        let prepared = self.build_rows_for_put(put, revision)?;
         if let Some(events) = &mut self.events {
             let kv = decode_full_version(&put.key, &prepared.new_row)?;
             events.push(KvEvent::new_put(kv, prepared.prev_kv.clone()));
@@ -189,7 +193,7 @@ impl<'t> MvccWriter<'t> {
         Ok(PutResponse { revision, prev_kv: if put.prev_kv { prepared.prev_kv } else { None } })
     }
 
-    fn prepare_put(&self, put: &PutRequest, revision: Revision) -> KvResult<PreparedPut> {
+    fn build_rows_for_put(&self, put: &PutRequest, revision: Revision) -> KvResult<PreparedPut> {
         let stored = self.tables.current.get(&put.key)?;
         let old_row = stored.as_ref().map(RowBytes::value);
         let old_metadata = old_row.map(decode_version_metadata).transpose()?;
@@ -272,7 +276,7 @@ impl<'t> MvccWriter<'t> {
         if self.change_count > 0 { self.meta.revision + 1 } else { self.meta.revision }
     }
 
-    pub(super) fn end_revision(&mut self) {
+    pub(super) fn advance_revision_if_anything_changed(&mut self) {
         self.meta.revision = self.visible_revision();
         self.change_count = 0;
     }

@@ -20,7 +20,9 @@ fn store_with_leased_keys() -> StorageEngine<FaultDisk> {
             writer.lease_grant(10, 1)?;
             writer.lease_grant(20, 2)?;
             let ops = [("b", 1), ("a", 1), ("c", 2), ("d", 0)];
-            writer.txn(&Txn::unconditional(ops.map(|(key, lease)| Op::put_leased(key, "", lease))))
+            writer.txn(&Txn::unconditional(
+                ops.map(|(key, lease)| Op::put_op_with_lease(key, "", lease)),
+            ))
         })
         .unwrap();
     engine

@@ -41,7 +41,7 @@ pub fn probe_addresses_in_vlan(
             continue;
         };
         // Only `ETH_P_ALL` sees a port's frames before its bridge takes them.
-        let filter = &mut build_vlan_filter(outlet.tag);
+        let filter = &mut build_bpf_filter_for_vlan_arp_and_icmpv6(outlet.tag);
         let socket = open_packet_socket(outlet.link.index, libc::ETH_P_ALL, Some(filter));
         senders.push((outlet, mac, socket.or_fail_with(error_context)?));
     }
@@ -67,7 +67,7 @@ pub fn probe_addresses_in_vlan(
         interrupt.fail_if_interrupted()?;
 
         for (_, own_mac, socket) in &senders {
-            for claim in read_claims(socket) {
+            for claim in read_queued_arp_and_ndp_address_claims(socket) {
                 if !unanswered.contains(&claim.ip) || is_own(claim.mac) {
                     continue;
                 }
@@ -95,19 +95,19 @@ struct AddressClaim {
     is_probe: bool,
 }
 
-fn read_claims(socket: &OwnedFd) -> Vec<AddressClaim> {
+fn read_queued_arp_and_ndp_address_claims(socket: &OwnedFd) -> Vec<AddressClaim> {
     let mut claims = Vec::new();
     let mut frame = [0; 128];
     for _ in 0..MAX_FRAMES_PER_READ {
         let Ok(length) = nix::unistd::read(socket, &mut frame) else {
             break;
         };
-        claims.extend(frame.get(..length).and_then(parse_claim));
+        claims.extend(frame.get(..length).and_then(parse_ip_claim_from_arp_or_ndp_frame));
     }
     claims
 }
 
-fn parse_claim(frame: &[u8]) -> Option<AddressClaim> {
+fn parse_ip_claim_from_arp_or_ndp_frame(frame: &[u8]) -> Option<AddressClaim> {
     let mac = Mac(bytes_at(frame, SOURCE_MAC_OFFSET)?);
     let (ip, is_probe) = match parse_reply_sender(frame) {
         Some((ip, _)) => (ip, false),
@@ -136,7 +136,7 @@ fn parse_probed_ip(frame: &[u8]) -> Option<IpAddr> {
 
 /// Builds a classic BPF filter that accepts the ARP and ICMPv6 frames which arrive with this `tag`.
 /// The kernel has moved the tag out of the frame by then (`__netif_receive_skb_core`).
-fn build_vlan_filter(tag: Option<VlanId>) -> [libc::sock_filter; 14] {
+fn build_bpf_filter_for_vlan_arp_and_icmpv6(tag: Option<VlanId>) -> [libc::sock_filter; 14] {
     use libc::{
         BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W,
         SKF_AD_OFF, SKF_AD_PKTTYPE, SKF_AD_VLAN_TAG, SKF_AD_VLAN_TAG_PRESENT,
@@ -171,7 +171,7 @@ fn build_vlan_filter(tag: Option<VlanId>) -> [libc::sock_filter; 14] {
 
 #[cfg(test)]
 mod tests {
-    use super::{AddressClaim, Mac, NeighbourQuery, parse_claim};
+    use super::{AddressClaim, Mac, NeighbourQuery, parse_ip_claim_from_arp_or_ndp_frame};
 
     #[test]
     fn only_a_request_without_a_source_claims_its_target() {
@@ -181,10 +181,10 @@ mod tests {
             let probe = NeighbourQuery::new_dad_probe(ip);
             let is_probe = true;
             let claim = AddressClaim { ip, mac, is_probe };
-            assert_eq!(parse_claim(&probe.build_frame(mac)), Some(claim));
+            assert_eq!(parse_ip_claim_from_arp_or_ndp_frame(&probe.build_frame(mac)), Some(claim));
 
             let request = NeighbourQuery { source, ..probe };
-            assert_eq!(parse_claim(&request.build_frame(mac)), None);
+            assert_eq!(parse_ip_claim_from_arp_or_ndp_frame(&request.build_frame(mac)), None);
         }
     }
 }

@@ -85,7 +85,7 @@ impl Acquisition {
 
     pub(super) fn next_step(&mut self, now: Duration, random: u32) -> AcquisitionStep {
         if now >= self.deadline() {
-            if self.stops_on_silence() {
+            if self.may_give_up_if_no_server_replies() {
                 return AcquisitionStep::StopAfterSilence;
             }
             let last_problem = self.last_problem.clone();
@@ -161,12 +161,12 @@ impl Acquisition {
     }
 
     /// Any reply, even an unusable one, shows that a server is there and is worth waiting for.
-    fn stops_on_silence(&self) -> bool {
+    fn may_give_up_if_no_server_replies(&self) -> bool {
         self.request.stop_on_silence && self.last_problem.is_none()
     }
 
     fn deadline(&self) -> Duration {
-        if self.stops_on_silence() {
+        if self.may_give_up_if_no_server_replies() {
             return self.started_at + self.request.timeout.min(SERVER_SILENCE_TIMEOUT);
         }
         self.started_at + self.request.timeout

@@ -29,7 +29,10 @@ pub(super) enum AcquisitionOutcome {
     OutOfTime { last_problem: Option<String> },
 }
 
-pub(super) fn start_acquisition(request: LeaseRequest, delay: Duration) -> Result<Acquisition> {
+pub(super) fn new_delayed_lease_acquisition(
+    request: LeaseRequest,
+    delay: Duration,
+) -> Result<Acquisition> {
     let start = read_boottime_clock()? + delay;
     Ok(Acquisition::new(request, random_u32(), start))
 }
@@ -47,7 +50,7 @@ pub(super) async fn acquire_lease(
                 tracing::debug!(dev = %client_config.dev, purpose = ?message.purpose, ?sent, "DHCP");
             }
             AcquisitionStep::ListenUntil(time) => {
-                if let Some(reply) = receive_until(socket, time).await?
+                if let Some(reply) = receive_reply_before_deadline(socket, time).await?
                     && let Some(lease) = acquisition.receive(reply, read_boottime_clock()?)
                 {
                     return Ok(AcquisitionOutcome::Leased(lease));
@@ -94,7 +97,7 @@ impl Renewal {
                     }
                 }
                 RenewalStep::ListenUntil(time) => {
-                    let reply = receive_until(socket, time).await?;
+                    let reply = receive_reply_before_deadline(socket, time).await?;
                     match reply.and_then(|reply| self.schedule.receive(reply)) {
                         Some(RenewalReply::Ack(lease)) => return Ok(Some(lease)),
                         Some(RenewalReply::Nak) => return Ok(None),
@@ -122,7 +125,9 @@ impl Renewal {
 }
 
 /// Fails if this process may not bind the source port of renewals.
-pub(super) fn check_may_renew(client_config: &Dhcp4ClientConfig) -> Result<()> {
+pub(super) fn require_permission_to_bind_dhcp_port(
+    client_config: &Dhcp4ClientConfig,
+) -> Result<()> {
     match open_udp_socket(client_config, Ipv4Addr::UNSPECIFIED) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let error = Error::failed("cannot send from port 68").with_cause(error);
@@ -146,7 +151,10 @@ fn open_udp_socket(client_config: &Dhcp4ClientConfig, source: Ipv4Addr) -> io::R
 }
 
 /// Returns `None` at `time`.
-async fn receive_until(socket: &ClientSocket, time: Duration) -> Result<Option<ServerReply>> {
+async fn receive_reply_before_deadline(
+    socket: &ClientSocket,
+    time: Duration,
+) -> Result<Option<ServerReply>> {
     tokio::select! {
         biased;
         reply = socket.receive() => Ok(Some(reply)),

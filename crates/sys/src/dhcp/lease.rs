@@ -16,7 +16,7 @@ pub struct Dhcp4ClientConfig {
 }
 
 impl Dhcp4ClientConfig {
-    pub const fn probe_source_interface(&self) -> ProbeSourceInterface {
+    pub const fn to_arp_probe_interface(&self) -> ProbeSourceInterface {
         ProbeSourceInterface::new(self.link, self.mac)
     }
 }

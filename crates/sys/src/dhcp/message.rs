@@ -168,7 +168,7 @@ impl ServerReply {
         );
 
         let address = Ipv4Addr::from(word_at(YIADDR_FIELD)?);
-        let server_id = options.first_address(OPTION_SERVER_ID);
+        let server_id = options.first_ipv4_of_option(OPTION_SERVER_ID);
         let server = match server_id {
             Some(server) if !server.is_unspecified() => server,
             _ => word_at(SIADDR_FIELD)?.into(),
@@ -216,7 +216,7 @@ fn parse_lease(
         .find(|&(renew, rebind)| 0 < renew && renew < rebind)
         .ok_or_else(|| format!("for {seconds} s, which is too short to renew"))?;
 
-    let mask = options.first_address(OPTION_SUBNET_MASK);
+    let mask = options.first_ipv4_of_option(OPTION_SUBNET_MASK);
     Ok(Dhcp4Lease {
         address,
         mask: mask.unwrap_or(Ipv4Addr::UNSPECIFIED),

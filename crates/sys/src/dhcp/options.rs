@@ -98,15 +98,15 @@ impl ReceivedOptions {
     }
 
     pub(super) fn be_u16(&self, code: u8) -> Option<u16> {
-        Some(u16::from_be_bytes(self.first_value(code)?))
+        Some(u16::from_be_bytes(self.first_fixed_size_option_value(code)?))
     }
 
     pub(super) fn be_u32(&self, code: u8) -> Option<u32> {
-        Some(u32::from_be_bytes(self.first_value(code)?))
+        Some(u32::from_be_bytes(self.first_fixed_size_option_value(code)?))
     }
 
     /// Some servers repeat an option of fixed size.
-    fn first_value<const N: usize>(&self, code: u8) -> Option<[u8; N]> {
+    fn first_fixed_size_option_value<const N: usize>(&self, code: u8) -> Option<[u8; N]> {
         match self.bytes(code)?.as_chunks() {
             ([first, ..], []) => Some(*first),
             _ => None,
@@ -125,7 +125,7 @@ impl ReceivedOptions {
         chunks.iter().copied().map(Ipv4Addr::from).collect()
     }
 
-    pub(super) fn first_address(&self, code: u8) -> Option<Ipv4Addr> {
+    pub(super) fn first_ipv4_of_option(&self, code: u8) -> Option<Ipv4Addr> {
         Some(Ipv4Addr::from(*self.bytes(code)?.first_chunk::<4>()?))
     }
 

@@ -208,7 +208,7 @@ fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> V
 }
 
 /// Encodes `options`, starting at a random one. Each is randomly split (RFC 3396) and padded.
-fn encode_options_in_parts(
+fn encode_randomly_split_options(
     mut options: Vec<(u8, Vec<u8>)>,
     generator: &mut ValueGenerator<'_>,
 ) -> Vec<Vec<u8>> {
@@ -247,7 +247,7 @@ const FILE_FIELD: OverflowField = OverflowField { overload_bit: 1, offset: 108, 
 
 /// Removes a random number of the last `parts`, as far as they fit into a field of `capacity` bytes
 /// together with an end option. Returns them concatenated, in their order.
-fn take_last_parts(
+fn take_random_tail_options_that_fit(
     parts: &mut Vec<Vec<u8>>,
     capacity: usize,
     generator: &mut ValueGenerator<'_>,
@@ -264,7 +264,7 @@ fn take_last_parts(
 /// Encodes a lease as a DHCPACK, whose options may overflow into the `file` and `sname` fields.
 fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let options = lease_to_options(lease, generator);
-    let mut parts = encode_options_in_parts(options, generator);
+    let mut parts = encode_randomly_split_options(options, generator);
 
     // The fixed fields: BOOTREPLY for Ethernet, `yiaddr`, and the magic cookie.
     let mut message = vec![0; 236];
@@ -276,7 +276,7 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -
     // `file`, then `sname`, so `sname` is filled first, with the very last parts.
     let mut overload = 0;
     for field in [SNAME_FIELD, FILE_FIELD] {
-        let mut contents = take_last_parts(&mut parts, field.capacity, generator);
+        let mut contents = take_random_tail_options_that_fit(&mut parts, field.capacity, generator);
         if !contents.is_empty() {
             overload |= field.overload_bit;
         }

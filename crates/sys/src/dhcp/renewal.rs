@@ -11,11 +11,13 @@ use tokio::runtime::Runtime;
 
 use super::acquisition::{Acquisition, LeaseRequest};
 use super::exchange::{
-    AcquisitionOutcome, Renewal, acquire_lease, check_may_renew, start_acquisition,
+    AcquisitionOutcome, Renewal, acquire_lease, new_delayed_lease_acquisition,
+    require_permission_to_bind_dhcp_port,
 };
 use super::socket::ClientSocket;
 use super::{
-    Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, RETRY_DELAY, run_exchange, wait_for_interrupt,
+    Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, RETRY_DELAY, run_dhcp_exchange_on_new_socket,
+    wait_for_interrupt,
 };
 use crate::dhcp6::{Dhcp6Binding, Dhcp6ClientConfig, Dhcp6Lease, Dhcp6RenewalClient};
 use crate::signal::Interrupt;
@@ -73,7 +75,7 @@ impl DhcpRenewalClient {
 
     /// Replaces the DHCPv4 lease to renew. With `None`, the client requests a new lease after a
     /// delay.
-    pub fn set_v4_binding(&mut self, binding: Option<Dhcp4Binding>) -> Result<()> {
+    pub fn set_v4_lease_to_renew(&mut self, binding: Option<Dhcp4Binding>) -> Result<()> {
         if let Some(client) = &mut self.v4 {
             client.state = Dhcp4ClientState::new(binding, RETRY_DELAY)?;
         }
@@ -149,7 +151,7 @@ impl Dhcp4ClientState {
     fn new(binding: Option<Dhcp4Binding>, delay: Duration) -> Result<Self> {
         match binding {
             Some(binding) => Renewal::new(&binding).map(Self::Bound),
-            None => start_acquisition(REACQUIRE_REQUEST, delay).map(Self::Acquiring),
+            None => new_delayed_lease_acquisition(REACQUIRE_REQUEST, delay).map(Self::Acquiring),
         }
     }
 }
@@ -157,7 +159,7 @@ impl Dhcp4ClientState {
 impl Dhcp4RenewalClient {
     fn start(client_config: Dhcp4ClientConfig, binding: Option<Dhcp4Binding>) -> Result<Self> {
         // Now the error can still be reported to the user.
-        check_may_renew(&client_config)?;
+        require_permission_to_bind_dhcp_port(&client_config)?;
         Ok(Self {
             socket: ClientSocket::open(&client_config)?,
             client_config,
@@ -203,7 +205,7 @@ pub fn renew_lease_now(
         Dhcp4Binding { remaining_secs: (renew_secs, rebind_secs, give_up_secs), ..*binding };
 
     let mut renewal = Renewal::new(&binding)?;
-    run_exchange(client_config, interrupt, async |socket| {
+    run_dhcp_exchange_on_new_socket(client_config, interrupt, async |socket| {
         renewal.renew_when_due(client_config, socket).await
     })
 }

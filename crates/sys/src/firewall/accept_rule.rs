@@ -56,7 +56,7 @@ impl ForwardAcceptRule {
 }
 
 impl ForwardAcceptRule {
-    pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
+    pub(super) fn into_bridge_accept_rule_if_any(self) -> Option<BridgeAcceptRule> {
         let AcceptRuleMatch::Bridge(bridge) = self.subject else {
             return None;
         };
@@ -69,7 +69,7 @@ impl ForwardAcceptRule {
         })
     }
 
-    pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
+    pub(super) fn into_route_accept_rule_if_any(self) -> Option<RouteAcceptRule> {
         let AcceptRuleMatch::Route(subnet, direction) = self.subject else {
             return None;
         };

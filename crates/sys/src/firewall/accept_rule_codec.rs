@@ -75,13 +75,13 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
     let mut parser = AcceptRuleParser::default();
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         if kind == NFTA_LIST_ELEM {
-            parser.consume_expression(AttributeReader(element))?;
+            parser.parse_next_accept_rule_expression(AttributeReader(element))?;
         }
     }
 
     // The comment is in the rule's user data, or failing that in a `comment` match.
     let mark = rule.find(NFTA_RULE_USERDATA).and_then(parse_userdata_comment).or(parser.comment)?;
-    let subject = parser.matched_traffic()?;
+    let subject = parser.parsed_conditions_to_accept_match()?;
     (parser.accepts && mark == subject.owner_comment()).then_some((handle, subject))
 }
 
@@ -128,7 +128,7 @@ struct AcceptRuleParser<'a> {
 impl<'a> AcceptRuleParser<'a> {
     /// Returns the traffic that the parsed conditions match, or `None` if no netpipe rule has such
     /// conditions.
-    fn matched_traffic(&self) -> Option<AcceptRuleMatch> {
+    fn parsed_conditions_to_accept_match(&self) -> Option<AcceptRuleMatch> {
         let input = self.input.as_deref();
         let output = self.output.as_deref();
         let Some((subnet, direction)) = self.subnet else {
@@ -155,7 +155,7 @@ impl<'a> AcceptRuleParser<'a> {
         Some(AcceptRuleMatch::Nat(nat_match))
     }
 
-    fn consume_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
+    fn parse_next_accept_rule_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
         let name = element.find_str(NFTA_EXPR_NAME)?;
         // A counter does not affect which packets the rule accepts.
         if name == "counter" {
@@ -308,7 +308,9 @@ fn parse_subnet_match(
     let (family, direction) = IpFamily::ALL
         .into_iter()
         .flat_map(|family| MatchDirection::BOTH.map(|direction| (family, direction)))
-        .find(|(family, direction)| direction.packet_side().ip_header_offset(*family) == offset)?;
+        .find(|(family, direction)| {
+            direction.packet_side().address_offset_in_ip_header(*family) == offset
+        })?;
 
     let ip: std::net::IpAddr = match family {
         IpFamily::V4 => pad_with_zeros::<4>(prefix_bytes)?.into(),

@@ -25,8 +25,8 @@ pub(super) fn read_filter_forward_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Option<FilterTableForwardPolicy>> {
-    let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
-    let docker_user = query_chain_policy(nf, family, IptablesChainName::DockerUser)?;
+    let forward = query_filter_forward_chain_state(nf, family, IptablesChainName::Forward)?;
+    let docker_user = query_filter_forward_chain_state(nf, family, IptablesChainName::DockerUser)?;
     let has_docker_user = docker_user != ChainState::Missing;
     if forward == ChainState::Missing && !has_docker_user {
         return Ok(None);
@@ -48,7 +48,7 @@ pub(super) fn is_forward_policy_drop(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<bool> {
-    let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
+    let forward = query_filter_forward_chain_state(nf, family, IptablesChainName::Forward)?;
     Ok(forward == ChainState::OnForwardHook(ChainPolicy::Drop))
 }
 
@@ -59,7 +59,7 @@ enum ChainState {
     OnForwardHook(ChainPolicy),
 }
 
-fn query_chain_policy(
+fn query_filter_forward_chain_state(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
     chain: IptablesChainName,

@@ -38,7 +38,7 @@ impl ConntrackHelper {
 
     /// Lists the helpers whose kernel module is loaded, or all helpers on a kernel without module
     /// support. A host that needs a helper is expected to have loaded its module.
-    pub fn list_loaded() -> Vec<Self> {
+    pub fn list_helpers_with_loaded_module() -> Vec<Self> {
         let has_modules = Path::new("/proc/modules").exists();
         let is_loaded = |helper: &Self| {
             !has_modules || Path::new(&format!("/sys/module/nf_conntrack_{}", helper.name)).exists()
@@ -58,7 +58,7 @@ impl ConntrackHelper {
 
     /// Encodes the rule expression that assigns a connection to this helper, like
     /// `ct helper set "ftp"`.
-    pub(super) fn encode_objref(self, attrs: &mut AttributeWriter) {
+    pub(super) fn encode_ct_helper_set_expression(self, attrs: &mut AttributeWriter) {
         emit_named_expr_element(attrs, "objref", |data| {
             data.put_be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
             data.put_str(NFTA_OBJREF_IMM_NAME, self.name);

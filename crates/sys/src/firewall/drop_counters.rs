@@ -3,7 +3,9 @@
 //! `netpipe trace` lists the rules before and after it sends its test packets, and compares the
 //! counters. A rule without a counter cannot be found in this way.
 
-use super::nfnetlink::{ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, no_attributes};
+use super::nfnetlink::{
+    ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, write_no_attributes,
+};
 use super::table::nfproto_to_nft_family_name;
 use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
@@ -21,7 +23,7 @@ pub struct DropRule {
 
 impl DropRule {
     /// Returns the `nft` commands that list this rule's chain, and that delete the rule.
-    pub fn list_and_delete_commands(&self) -> [String; 2] {
+    pub fn format_nft_list_and_delete_commands(&self) -> [String; 2] {
         let family = nfproto_to_nft_family_name(self.family);
         let chain = command!(family, self.table, self.chain);
         [
@@ -40,8 +42,9 @@ impl DropRule {
 /// Lists the drop and reject rules that have a counter, in the calling thread's network namespace.
 pub fn list_counted_drop_rules() -> Result<Vec<DropRule>> {
     let error_context = || "cannot list the nf_tables rules".to_owned();
-    let result = NfnetlinkSocket::open()
-        .and_then(|mut nf| nf.dump(NFT_MSG_GETRULE, ALL_FAMILIES, no_attributes, parse_drop_rule));
+    let result = NfnetlinkSocket::open().and_then(|mut nf| {
+        nf.dump(NFT_MSG_GETRULE, ALL_FAMILIES, write_no_attributes, parse_drop_rule)
+    });
     match result {
         Err(error) if is_nftables_unsupported(&error) => Ok(Vec::new()),
         result => result.or_fail_with(error_context),

@@ -61,7 +61,7 @@ pub(super) enum ForwardChainEntry {
 impl ForwardChainEntry {
     /// Classifies a foreign rule by its iptables target. Returns `None` if the rule blocks nothing,
     /// or only packets of a container engine's networks. A `target` of `None` counts as blocking.
-    pub(super) fn from_foreign_target(
+    pub(super) fn classify_foreign_rule_by_target(
         target: Option<&str>,
         blocking_rule: ForeignBlockingRule,
     ) -> Option<Self> {
@@ -130,7 +130,7 @@ impl ForeignBlockingRule {
                     MatchDirection::From => input,
                     MatchDirection::To => output,
                 };
-                patterns_overlap(pattern, &flow.link)
+                ifname_patterns_overlap(pattern, &flow.link)
             }
         }
     }
@@ -138,7 +138,7 @@ impl ForeignBlockingRule {
 
 /// Returns whether some interface name matches both `foreign_pattern`, in iptables syntax, and
 /// `netpipe_pattern`, which may end in `*`.
-fn patterns_overlap(foreign_pattern: Option<&str>, netpipe_pattern: &str) -> bool {
+fn ifname_patterns_overlap(foreign_pattern: Option<&str>, netpipe_pattern: &str) -> bool {
     let Some(prefix) = netpipe_pattern.strip_suffix('*') else {
         return matches_ifname_pattern(foreign_pattern, netpipe_pattern);
     };
@@ -168,7 +168,9 @@ pub(super) fn is_own_rule_after_blockers(
             && own_subject == subject
         {
             let later_rules = &rules[position + 1..];
-            return !later_rules.iter().any(|later| is_bypassed_blocker(later, *chain, subject));
+            return !later_rules
+                .iter()
+                .any(|later| is_blocker_shadowed_by_own_accept(later, *chain, subject));
         }
     }
     false
@@ -176,7 +178,7 @@ pub(super) fn is_own_rule_after_blockers(
 
 /// Returns whether `later` might block `subject`, but is bypassed by netpipe's earlier rule in
 /// `own_chain`.
-fn is_bypassed_blocker(
+fn is_blocker_shadowed_by_own_accept(
     later: &ForwardChainEntry,
     own_chain: IptablesChainName,
     subject: &AcceptRuleMatch,
@@ -201,14 +203,14 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
             && let Some(name) = element.find_str(NFTA_EXPR_NAME)
             && let Some(data) = element.find_nested(NFTA_EXPR_DATA)
         {
-            parser.consume_expression(name, data);
+            parser.record_expression_ifname_or_verdict(name, data);
         }
     }
 
     if !parser.has_verdict {
         return None;
     }
-    ForwardChainEntry::from_foreign_target(parser.iptables_target, parser.interfaces)
+    ForwardChainEntry::classify_foreign_rule_by_target(parser.iptables_target, parser.interfaces)
 }
 
 #[derive(Default)]
@@ -226,7 +228,7 @@ struct ForeignRuleParser<'a> {
 impl<'a> ForeignRuleParser<'a> {
     /// Notes what one of the rule's expressions says about its interfaces or its verdict. Other
     /// conditions are ignored, as if they matched.
-    fn consume_expression(&mut self, name: &str, data: AttributeReader<'a>) {
+    fn record_expression_ifname_or_verdict(&mut self, name: &str, data: AttributeReader<'a>) {
         match name {
             "meta" => self.loaded_meta_key = data.find_be32(NFTA_META_KEY),
             "cmp" => match self.loaded_meta_key.take() {
@@ -293,7 +295,10 @@ mod tests {
     #[test]
     fn a_rule_that_stops_nothing_is_no_obstacle() {
         let classify = |target| {
-            ForwardChainEntry::from_foreign_target(Some(target), ForeignBlockingRule::default())
+            ForwardChainEntry::classify_foreign_rule_by_target(
+                Some(target),
+                ForeignBlockingRule::default(),
+            )
         };
         for target in ["LOG", "MARK", "ACCEPT", "RETURN", "DOCKER-FORWARD"] {
             assert!(classify(target).is_none(), "{target}");

@@ -224,7 +224,7 @@ fn strip_chain_counters(line: &str) -> &str {
 }
 
 /// Returns the part of `line` after `-A CHAIN`, or `None` if it is not a rule of `chain`.
-fn strip_append_command(line: &str, chain: IptablesChainName) -> Option<&str> {
+fn strip_dash_a_chain_prefix(line: &str, chain: IptablesChainName) -> Option<&str> {
     let rest = line.strip_prefix("-A ")?.strip_prefix(chain.as_str())?;
     // The space rules out a chain whose name merely starts the same, such as `FORWARD2`.
     rest.starts_with(' ').then_some(rest)
@@ -237,7 +237,7 @@ fn parse_chain_entry(
     chain: IptablesChainName,
     line: &str,
 ) -> Option<ForwardChainEntry> {
-    let options = strip_append_command(line, chain)?;
+    let options = strip_dash_a_chain_prefix(line, chain)?;
     match parse_own_rule(family, line) {
         // Legacy rules have no handles.
         Some(rule) => {
@@ -258,14 +258,14 @@ fn parse_foreign_rule(options: &str) -> Option<ForwardChainEntry> {
     // iptables lists the interfaces before any `-m` module match.
     let words: Vec<_> = options.split(" -m ").next()?.split(' ').collect();
     let blocking_rule = ForeignBlockingRule {
-        input: find_unnegated_value(&words, "-i"),
-        output: find_unnegated_value(&words, "-o"),
+        input: find_option_value_unless_negated(&words, "-i"),
+        output: find_option_value_unless_negated(&words, "-o"),
     };
-    ForwardChainEntry::from_foreign_target(target, blocking_rule)
+    ForwardChainEntry::classify_foreign_rule_by_target(target, blocking_rule)
 }
 
 /// Returns the word after `option`, unless the option is negated by a preceding `!`.
-fn find_unnegated_value(words: &[&str], option: &str) -> Option<String> {
+fn find_option_value_unless_negated(words: &[&str], option: &str) -> Option<String> {
     let mut is_negated = false;
     for (position, word) in words.iter().enumerate() {
         if *word == option && !is_negated {
@@ -288,7 +288,7 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     // `-d`.
     let subject = match option {
         "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
-        _ => parse_subnet_subject(option, value, words)?,
+        _ => parse_subnet_accept_match(option, value, words)?,
     };
     let rule = ForwardAcceptRule::new(family, FirewallBackend::Legacy, chain, subject);
     (format_rule_line(&rule) == line).then_some(rule)
@@ -296,7 +296,7 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
 
 /// Parses `-s SUBNET` or `-d SUBNET`. The rule is a NAT subnet's if `later_words` start with `-i`
 /// (after `-s`) or `-o` (after `-d`), and otherwise a direct route's.
-fn parse_subnet_subject<'a>(
+fn parse_subnet_accept_match<'a>(
     address_flag: &str,
     subnet: &str,
     mut later_words: impl Iterator<Item = &'a str>,

@@ -45,7 +45,7 @@ impl TestRule {
         Self { expression, family, hook, is_nat: false }
     }
 
-    fn inet_input(expression: NftExpr) -> Self {
+    fn new_inet_input_test_rule(expression: NftExpr) -> Self {
         Self::filter(NftFamily::Inet, NfHook::Input, expression)
     }
 
@@ -101,12 +101,12 @@ impl NftFeature {
     pub fn create_test_table(self) -> KernelResult<()> {
         // Each feature has its own table, because replacing one makes the kernel wait.
         let (_, name) = self.module_and_kconfig();
-        let test = self.test_rule();
+        let test = self.build_minimal_rule_using_feature();
         let priority = 0;
         let rule = vec![test.expression];
         let chain = NftChain {
             is_nat: test.is_nat,
-            ..NftChain::new_base(name, test.hook, priority, vec![rule])
+            ..NftChain::new_filter_base_chain(name, test.hook, priority, vec![rule])
         };
 
         let address_and_port = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
@@ -115,7 +115,7 @@ impl NftFeature {
             family: test.family,
             sets: vec![
                 NftSet::new(PORT_MAP, &[NftDataType::Port], &address_and_port),
-                NftSet::new_dynamic(CONNECTION_GROUPS, NftDataType::Number),
+                NftSet::new_rule_filled_meter_set(CONNECTION_GROUPS, NftDataType::Number),
             ],
             ..NftTable::new(name, no_mark, vec![chain])
         };
@@ -124,10 +124,10 @@ impl NftFeature {
 
     /// Returns the simplest rule that needs this feature. The numbers in the rules are arbitrary,
     /// because no packet ever passes them.
-    fn test_rule(self) -> TestRule {
+    fn build_minimal_rule_using_feature(self) -> TestRule {
         match self {
-            Self::Tables => TestRule::inet_input(NftExpr::Accept),
-            Self::Conntrack => TestRule::inet_input(NftExpr::Established),
+            Self::Tables => TestRule::new_inet_input_test_rule(NftExpr::Accept),
+            Self::Conntrack => TestRule::new_inet_input_test_rule(NftExpr::Established),
             Self::FibLookup => {
                 TestRule::filter(NftFamily::Inet, NfHook::Prerouting, NftExpr::FailsReversePath)
             }
@@ -142,18 +142,19 @@ impl NftFeature {
             Self::ConnLimit => {
                 let one_group = ConnlimitGrouping::RoundRobin(1);
                 let limit = 1;
-                TestRule::inet_input(NftExpr::OverConnLimit(
+                TestRule::new_inet_input_test_rule(NftExpr::OverConnLimit(
                     CONNECTION_GROUPS.into(),
                     one_group,
                     limit,
                 ))
             }
-            Self::RateLimit => {
-                TestRule::inet_input(NftExpr::OverRateLimit { per_minute: 1, burst: 1 })
-            }
+            Self::RateLimit => TestRule::new_inet_input_test_rule(NftExpr::OverRateLimit {
+                per_minute: 1,
+                burst: 1,
+            }),
             Self::PayloadRewrite => {
                 let ttl = 1;
-                TestRule::inet_input(NftExpr::SetHops(IpFamily::V4, ttl))
+                TestRule::new_inet_input_test_rule(NftExpr::SetHops(IpFamily::V4, ttl))
             }
             // For these two, the table's family is what is being tested, so any rule will do.
             Self::Arp => TestRule::filter(NftFamily::Arp, NfHook::Input, NftExpr::Accept),

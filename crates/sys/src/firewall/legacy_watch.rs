@@ -51,7 +51,7 @@ impl XtablesLockWatcher {
     }
 
     /// Reads the pending events, and returns whether the lock file was used or created.
-    fn read_lock_events(&self) -> bool {
+    fn drain_events_and_detect_lock_use(&self) -> bool {
         let events = self.inotify.read_events().unwrap_or_default();
         // An event without a name comes from the watch on the lock file; an event with a name comes
         // from the watch on /run.
@@ -62,7 +62,7 @@ impl XtablesLockWatcher {
         self.inotify.as_fd()
     }
 
-    /// Returns when [`XtablesLockWatcher::poll_changed`] must be called even if no event arrives.
+    /// Returns when [`XtablesLockWatcher::take_debounced_iptables_change`] must be called even if no event arrives.
     pub fn debounce_deadline(&self) -> Option<Instant> {
         let LockUses { first, last } = self.unreported_uses?;
         Some((last + DEBOUNCE_DELAY).min(first + MAX_DEBOUNCE_DELAY))
@@ -70,9 +70,9 @@ impl XtablesLockWatcher {
 
     /// Returns whether a legacy table may have changed since this method last returned true.
     /// Reports a change only once `debounce_deadline` has passed. Does not block.
-    pub fn poll_changed(&mut self) -> bool {
+    pub fn take_debounced_iptables_change(&mut self) -> bool {
         let now = Instant::now();
-        if self.read_lock_events() {
+        if self.drain_events_and_detect_lock_use() {
             self.add_lock_file_watch();
             let first = self.unreported_uses.map_or(now, |uses| uses.first);
             self.unreported_uses = Some(LockUses { first, last: now });

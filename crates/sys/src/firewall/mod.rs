@@ -117,7 +117,9 @@ pub fn missing_bridge_accept_rules(
             Ok(vec![AcceptRuleMatch::Bridge(name)])
         };
         let rules = plan_forward_accept_rules(family, subjects, RuleSelection::MissingOrMisplaced)?;
-        missing.extend(rules.into_iter().filter_map(ForwardAcceptRule::into_bridge_rule));
+        missing.extend(
+            rules.into_iter().filter_map(ForwardAcceptRule::into_bridge_accept_rule_if_any),
+        );
     }
     Ok(missing)
 }
@@ -139,8 +141,10 @@ pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     const IPTABLES_AND_ENGINE_TABLES: [&str; 7] =
         ["filter", "nat", "mangle", "raw", "security", "netavark", "docker-bridges"];
 
-    let tables = NftBackend::open()?
-        .query_or_default("cannot list the nf_tables tables", base_chains::list_foreign_tables)?;
+    let tables = NftBackend::open()?.query_or_empty_if_nftables_missing(
+        "cannot list the nf_tables tables",
+        base_chains::list_foreign_tables,
+    )?;
 
     let is_iptables_or_engine_table = |(family, name): &(&str, String)| {
         // iptables and Docker use only the families `ip` and `ip6`. Podman's `netavark` is `inet`.
@@ -167,7 +171,7 @@ fn plan_route_accept_rules(
 ) -> Result<Vec<RouteAcceptRule>> {
     let subjects = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
     let rules = plan_forward_accept_rules(subnet.family(), || Ok(subjects.to_vec()), selection)?;
-    Ok(rules.into_iter().filter_map(ForwardAcceptRule::into_route_rule).collect())
+    Ok(rules.into_iter().filter_map(ForwardAcceptRule::into_route_accept_rule_if_any).collect())
 }
 
 /// Returns the accept rules for the traffic of these NAT subnets that are missing or misplaced.
@@ -177,7 +181,7 @@ pub fn missing_nat_subnet_accept_rules(
     let families: BTreeSet<IpFamily> = matches.iter().map(nat_match_family).collect();
     let mut missing = BTreeSet::new();
     for family in families {
-        let subjects = || validate_nat_subjects(matches, family);
+        let subjects = || nat_subnets_to_accept_matches(matches, family);
         missing.extend(plan_forward_accept_rules(
             family,
             subjects,
@@ -193,7 +197,7 @@ fn nat_match_family(nat_match: &SubnetTrafficMatch) -> IpFamily {
 
 /// Converts the `matches` of `family` to `AcceptRuleMatch` values. Fails if a rule cannot express
 /// one of them.
-fn validate_nat_subjects(
+fn nat_subnets_to_accept_matches(
     matches: &[SubnetTrafficMatch],
     family: IpFamily,
 ) -> Result<Vec<AcceptRuleMatch>> {
@@ -223,7 +227,7 @@ fn plan_forward_accept_rules(
 ) -> Result<Vec<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
     let mut rules = Vec::new();
-    for chain in read_dropping_chains(&mut nft, family)? {
+    for chain in read_forward_chains_with_drop_policy(&mut nft, family)? {
         for subject in build_subjects()? {
             let is_selected = match selection {
                 RuleSelection::All => true,
@@ -251,7 +255,10 @@ struct DroppingChain {
 
 /// Reads the forwarding rules of each backend whose FORWARD policy is DROP. An empty result means
 /// that this family needs no accept rule.
-fn read_dropping_chains(nft: &mut NftBackend, family: IpFamily) -> Result<Vec<DroppingChain>> {
+fn read_forward_chains_with_drop_policy(
+    nft: &mut NftBackend,
+    family: IpFamily,
+) -> Result<Vec<DroppingChain>> {
     let mut chains = Vec::new();
     if nft.is_forward_policy_drop(family)? {
         chains.push(DroppingChain {
@@ -304,7 +311,7 @@ where
 
     let (nft_rules, legacy_rules) = partition_by_backend(&rules);
     if !nft_rules.is_empty() {
-        NftBackend::open()?.add_rules(&nft_rules)?;
+        NftBackend::open()?.ensure_accept_rules_after_blockers(&nft_rules)?;
     }
     for rule in legacy_rules {
         iptables_legacy::ensure_accept_rule_appended(rule)?;
@@ -358,7 +365,7 @@ fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
 pub fn list_own_bridge_accept_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRule>> {
     Ok(list_own_accept_rules()?
         .into_iter()
-        .filter_map(ForwardAcceptRule::into_bridge_rule)
+        .filter_map(ForwardAcceptRule::into_bridge_accept_rule_if_any)
         .filter(|rule| bridge.is_none_or(|name| rule.bridge.as_str() == name))
         .collect())
 }
@@ -376,7 +383,7 @@ pub fn list_own_nat_subnet_accept_rules() -> Result<Vec<ForwardAcceptRule>> {
 pub fn list_own_route_accept_rules(subnet: Option<RuleSubnet>) -> Result<Vec<RouteAcceptRule>> {
     Ok(list_own_accept_rules()?
         .into_iter()
-        .filter_map(ForwardAcceptRule::into_route_rule)
+        .filter_map(ForwardAcceptRule::into_route_accept_rule_if_any)
         .filter(|rule| subnet.is_none_or(|subnet| rule.subnet == subnet))
         .collect())
 }

@@ -37,7 +37,7 @@ pub(super) const ALL_FAMILIES: u8 = 0;
 /// ruleset has changed.
 pub(super) const ANY_GENERATION: u32 = 0;
 
-pub(super) fn no_attributes(_: &mut AttributeWriter) {}
+pub(super) fn write_no_attributes(_: &mut AttributeWriter) {}
 
 /// Builds a change for a batch, which the kernel will acknowledge. `body` writes its attributes.
 pub(super) fn build_acked_nft_request(
@@ -60,7 +60,7 @@ fn build_nft_request(
     NetlinkRequest::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &writer.0)
 }
 
-fn is_deletion(request: &NetlinkRequest) -> bool {
+fn is_nft_delete_request(request: &NetlinkRequest) -> bool {
     [NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSETELEM]
         .iter()
         .any(|kind| request.kind == NFNL_SUBSYS_NFTABLES << 8 | kind)
@@ -118,22 +118,22 @@ impl Drop for NfnetlinkSocket {
     fn drop(&mut self) {
         let last_deletion = LAST_DELETION.get();
         if last_deletion.is_some_and(|time| time.elapsed() < SLOW_CLOSE_PERIOD) {
-            self.hand_to_closer();
+            self.defer_socket_close_to_background();
         }
     }
 }
 
 impl NfnetlinkSocket {
     /// Wraps a socket that owns a table, and so must be closed at once.
-    pub(super) fn for_table_owner(netlink: NetlinkSocket) -> Self {
+    pub(super) fn wrap_table_owning_socket(netlink: NetlinkSocket) -> Self {
         Self { netlink, closer: None }
     }
 
     pub(super) fn open() -> KernelResult<Self> {
-        Self::open_with(AgentRecheck::Trigger)
+        Self::open_with_agent_recheck_mode(AgentRecheck::Trigger)
     }
 
-    pub(super) fn open_with(recheck: AgentRecheck) -> KernelResult<Self> {
+    pub(super) fn open_with_agent_recheck_mode(recheck: AgentRecheck) -> KernelResult<Self> {
         let socket = match recheck {
             AgentRecheck::Trigger => NetlinkSocket::open_protocol(NETLINK_NETFILTER)?,
             AgentRecheck::Skip => {
@@ -145,10 +145,10 @@ impl NfnetlinkSocket {
 
     /// For a namespace in which another program may just have deleted something.
     pub(super) fn close_in_background(mut self) {
-        self.hand_to_closer();
+        self.defer_socket_close_to_background();
     }
 
-    fn hand_to_closer(&mut self) {
+    fn defer_socket_close_to_background(&mut self) {
         if let Some(closer) = &mut self.closer {
             closer.0 = self.netlink.duplicate_fd().ok();
         }
@@ -195,7 +195,7 @@ impl NfnetlinkSocket {
     /// Returns the ruleset's current generation number, which increases with every change.
     pub(super) fn get_ruleset_generation(&mut self) -> KernelResult<u32> {
         let generation =
-            self.get_object(NFT_MSG_GETGEN, ALL_FAMILIES, no_attributes, |attributes| {
+            self.get_object(NFT_MSG_GETGEN, ALL_FAMILIES, write_no_attributes, |attributes| {
                 attributes.find_be32(NFTA_GEN_ID)
             })?;
         generation.ok_or_else(|| Errno::EPROTO.into())
@@ -238,7 +238,7 @@ impl NfnetlinkSocket {
         if mode == BatchMode::Commit {
             batch.push(NetlinkRequest::new(NFNL_MSG_BATCH_END, 0, &header));
         }
-        let has_deletion = batch.iter().any(is_deletion);
+        let has_deletion = batch.iter().any(is_nft_delete_request);
         let outcome = self.netlink.send_batch(batch);
         if has_deletion {
             LAST_DELETION.set(Some(Instant::now()));

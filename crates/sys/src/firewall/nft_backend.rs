@@ -42,13 +42,13 @@ impl NftBackend {
         &mut self,
         family: IpFamily,
     ) -> Result<Option<FilterTableForwardPolicy>> {
-        self.query_or_default("cannot look up the nf_tables chains", |nf| {
+        self.query_or_empty_if_nftables_missing("cannot look up the nf_tables chains", |nf| {
             base_chains::read_filter_forward_policy(nf, family)
         })
     }
 
     pub(super) fn is_forward_policy_drop(&mut self, family: IpFamily) -> Result<bool> {
-        self.query_or_default("cannot look up the nf_tables chains", |nf| {
+        self.query_or_empty_if_nftables_missing("cannot look up the nf_tables chains", |nf| {
             base_chains::is_forward_policy_drop(nf, family)
         })
     }
@@ -57,8 +57,8 @@ impl NftBackend {
         &mut self,
         family: IpFamily,
     ) -> Result<Vec<ForwardChainEntry>> {
-        self.query_or_default("cannot list the nf_tables rules", |nf| {
-            list_chain_entries(nf, family)
+        self.query_or_empty_if_nftables_missing("cannot list the nf_tables rules", |nf| {
+            list_forward_and_docker_user_rules(nf, family)
         })
     }
 
@@ -73,7 +73,10 @@ impl NftBackend {
     /// Appends each rule to its chain and deletes netpipe's earlier rules for the same traffic,
     /// unless one of those already comes after every other program's rule that may block the
     /// traffic. All changes are one transaction.
-    pub(super) fn add_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
+    pub(super) fn ensure_accept_rules_after_blockers(
+        &mut self,
+        rules: &[&ForwardAcceptRule],
+    ) -> Result<()> {
         let outcome = self.commit_edits_with_retry(rules, |rule, entries| {
             if is_own_rule_after_blockers(entries, &rule.subject) {
                 return Vec::new();
@@ -113,7 +116,7 @@ impl NftBackend {
     }
 
     /// Runs `query`, or returns an empty result if the kernel lacks nf_tables.
-    pub(super) fn query_or_default<T: Default>(
+    pub(super) fn query_or_empty_if_nftables_missing<T: Default>(
         &mut self,
         error_context: &str,
         query: impl FnOnce(&mut NfnetlinkSocket) -> KernelResult<T>,
@@ -143,7 +146,7 @@ impl NftBackend {
         let mut last_error = KernelError::from(Errno::EBUSY);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let generation = nf.get_ruleset_generation()?;
-            let batch = plan_batch(nf, rules, &plan_edits)?;
+            let batch = plan_edits_against_kernel_chains(nf, rules, &plan_edits)?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -159,7 +162,7 @@ impl NftBackend {
 
 /// Returns the edits that `plan_edits` wants for each rule. Reads the kernel's chains only for the
 /// IP families that occur in `rules`.
-fn plan_batch(
+fn plan_edits_against_kernel_chains(
     nf: &mut NfnetlinkSocket,
     rules: &[&ForwardAcceptRule],
     plan_edits: impl Fn(&ForwardAcceptRule, &[ForwardChainEntry]) -> Vec<NetlinkRequest>,
@@ -171,7 +174,7 @@ fn plan_batch(
         if family_rules.is_empty() {
             continue;
         }
-        let entries = list_chain_entries(nf, family)?;
+        let entries = list_forward_and_docker_user_rules(nf, family)?;
         for rule in family_rules {
             batch.extend(plan_edits(rule, &entries));
         }
@@ -181,7 +184,7 @@ fn plan_batch(
 
 /// Lists the rules of DOCKER-USER and FORWARD in traversal order, omitting foreign rules that block
 /// nothing. The list is empty if the chains or their table are missing.
-fn list_chain_entries(
+fn list_forward_and_docker_user_rules(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<ForwardChainEntry>> {

@@ -32,10 +32,13 @@ pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, I
 
 /// Parses the rules of all nf_tables tables, and skips those for which `parse` returns `None`.
 fn scan_all_nft_rules<T>(parse: impl Fn(AttributeReader<'_>) -> Option<T>) -> Result<Vec<T>> {
-    NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
-        let any_family = 0;
-        nf.dump(NFT_MSG_GETRULE, any_family, |_no_filter| {}, |_, rule| parse(rule))
-    })
+    NftBackend::open()?.query_or_empty_if_nftables_missing(
+        "cannot list the nf_tables rules",
+        |nf| {
+            let any_family = 0;
+            nf.dump(NFT_MSG_GETRULE, any_family, |_no_filter| {}, |_, rule| parse(rule))
+        },
+    )
 }
 
 /// Returns the addresses that a rule compares with, or `None` if the rule is netpipe's.
@@ -58,7 +61,7 @@ fn addresses_in_nft_rule(
             continue;
         };
         match element.find_str(NFTA_EXPR_NAME) {
-            Some("payload") => side = loaded_packet_side(data, family),
+            Some("payload") => side = payload_load_to_source_or_destination(data, family),
             Some("cmp") => {
                 if let Some(ip) = parse_compared_address(data, family) {
                     addresses.push((side, ip));
@@ -79,10 +82,13 @@ fn contains_owner_mark(AttributeReader(bytes): AttributeReader<'_>) -> bool {
 
 /// Returns `Source` if the `payload` expression loads the source address. Any other field counts as
 /// the destination.
-fn loaded_packet_side(payload: AttributeReader<'_>, family: IpFamily) -> PacketSide {
+fn payload_load_to_source_or_destination(
+    payload: AttributeReader<'_>,
+    family: IpFamily,
+) -> PacketSide {
     let loads_source = payload.find_be32(NFTA_PAYLOAD_BASE) == Some(NFT_PAYLOAD_NETWORK_HEADER)
         && payload.find_be32(NFTA_PAYLOAD_OFFSET)
-            == Some(PacketSide::Source.ip_header_offset(family));
+            == Some(PacketSide::Source.address_offset_in_ip_header(family));
     if loads_source { PacketSide::Source } else { PacketSide::Destination }
 }
 
@@ -139,7 +145,9 @@ fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<DnatPortRange> {
         let data = element.find_nested(NFTA_EXPR_DATA)?;
         match element.find_str(NFTA_EXPR_NAME)? {
             "cmp" => {
-                matched.record_comparison(data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?);
+                matched.record_cmp_value_as_protocol_or_port(
+                    data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?,
+                );
             }
             "match" if matches!(data.find_str(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
                 matched.ports.extend(parse_xt_destination_ports(data)?);
@@ -167,7 +175,7 @@ impl MatchedPorts {
     /// Records a value that the rule compares with, and guesses the field from the value's length.
     /// In a container engine's DNAT rule, the last one-byte comparison is the protocol, and the
     /// two-byte comparisons after it are ports.
-    fn record_comparison(&mut self, value: &[u8]) {
+    fn record_cmp_value_as_protocol_or_port(&mut self, value: &[u8]) {
         match *value {
             [protocol] => *self = Self { protocol, ports: Vec::new() },
             [high, low] => self.ports.push(u16::from_be_bytes([high, low])),

@@ -14,9 +14,11 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use super::{find, list, send_setlink};
 use crate::link_monitor::LinkMonitor;
-use crate::netlink::{KernelResult, NetlinkSocket, encode_unacknowledged, false_if_not_found};
+use crate::netlink::{
+    KernelResult, NetlinkSocket, encode_request_without_ack_flag, false_if_not_found,
+};
 use crate::netns::Netns;
-use crate::process::send_in_background;
+use crate::process::send_datagram_in_background;
 use netpipe_spec::IfName;
 
 /// Deletes the named link. Returns whether it existed.
@@ -34,11 +36,11 @@ pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<
         return Ok(false);
     }
     let message = LinkUnspec::new_with_ifindex(index).build();
-    send_deletion(netlink, message, vec![index]).map(|()| true)
+    delete_links_and_wait_until_gone(netlink, message, vec![index]).map(|()| true)
 }
 
-/// Returns an interface group that no link in the namespace is in, for `delete_batch`.
-pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
+/// Returns an interface group that no link in the namespace is in, for `delete_links_via_interface_group`.
+pub fn find_unused_interface_group_id(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
     /// The first interface group to try. It is far above the group numbers that administrators
     /// usually choose, and is not the default group 0.
     const FIRST_CANDIDATE_GROUP: u32 = 0x6e70_0000;
@@ -51,7 +53,11 @@ pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
 /// Deletes the named interfaces together, by moving them into `group` and deleting that group. They
 /// then share most of the kernel's waits (`rtnl_group_dellink` in net/core/rtnetlink.c). Missing
 /// interfaces are skipped. No other interface may be in `group`.
-pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
+pub fn delete_links_via_interface_group(
+    netlink: &mut NetlinkSocket,
+    names: &[IfName],
+    group: u32,
+) -> KernelResult<()> {
     let mut indexes = Vec::new();
     for name in names {
         let Some(link) = find(netlink, name.as_str())? else {
@@ -67,17 +73,17 @@ pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -
     }
 
     let message = LinkMessageBuilder::<LinkUnspec>::new().link_group(group);
-    send_deletion(netlink, message.build(), indexes)
+    delete_links_and_wait_until_gone(netlink, message.build(), indexes)
 }
 
 /// Sends the request that deletes the links with these `indexes`, and waits until they are gone.
-fn send_deletion(
+fn delete_links_and_wait_until_gone(
     netlink: &mut NetlinkSocket,
     message: LinkMessage,
     indexes: Vec<u32>,
 ) -> KernelResult<()> {
     let message = RouteNetlinkMessage::DelLink(message);
-    if delete_in_background(netlink, &message, indexes) == Ok(true) {
+    if send_delete_async_and_await_events(netlink, &message, indexes) == Ok(true) {
         return Ok(());
     }
     // Repeating the request here gives the kernel's reason for a refusal.
@@ -86,7 +92,7 @@ fn send_deletion(
 
 /// Returns whether the links are gone. Notifications show that in every kernel, whereas NLM_F_ECHO
 /// needs Linux 6.2, and is ignored for a group.
-fn delete_in_background(
+fn send_delete_async_and_await_events(
     netlink: &mut NetlinkSocket,
     message: &RouteNetlinkMessage,
     mut indexes: Vec<u32>,
@@ -97,7 +103,8 @@ fn delete_in_background(
     };
     let monitor = monitor?;
     let socket = monitor.as_fd().try_clone_to_owned()?;
-    let sender_done = send_in_background(socket, encode_unacknowledged(message)?)?;
+    let sender_done =
+        send_datagram_in_background(socket, encode_request_without_ack_flag(message)?)?;
 
     loop {
         let mut watched =

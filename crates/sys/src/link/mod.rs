@@ -32,7 +32,9 @@ use netpipe_spec::{
     link_creation_group_for_owner_mark,
 };
 
-pub use deletion::{delete, delete_batch, delete_by_index, find_unused_group};
+pub use deletion::{
+    delete, delete_by_index, delete_links_via_interface_group, find_unused_interface_group_id,
+};
 pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -136,7 +138,7 @@ pub const BR_STATE_FORWARDING: u8 = 3;
 impl Link {
     /// Returns whether the routes to this link's subnets belong in the main table. A link with a
     /// master is excluded, because the master may be a VRF with its own table.
-    pub fn uses_main_route_table(&self) -> bool {
+    pub fn is_up_without_master(&self) -> bool {
         self.up && self.master.is_none()
     }
 
@@ -144,7 +146,7 @@ impl Link {
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
         // Without the `is_some` test, a link with no alias would match a `mark` of `None`.
         let has_mark = mark.is_some() && self.alias.as_deref() == mark;
-        if has_mark || self.is_unmarked_in_creation_group(mark) {
+        if has_mark || self.is_own_link_still_lacking_alias(mark) {
             return true;
         }
 
@@ -152,11 +154,11 @@ impl Link {
         // another store on this host may derive the same MAC, so a link that it has marked does not
         // match.
         let has_mac = mac.is_some() && self.mac == mac;
-        has_mac && !self.is_marked_by_other_store(mark)
+        has_mac && !self.alias_names_other_netpipe_store(mark)
     }
 
     /// Returns whether the link's alias and `mark` both name a store, and not the same one.
-    fn is_marked_by_other_store(&self, mark: Option<&str>) -> bool {
+    fn alias_names_other_netpipe_store(&self, mark: Option<&str>) -> bool {
         let actual_store = self.alias.as_deref().and_then(StoreId::from_owner_mark);
         let expected_store = mark.and_then(StoreId::from_owner_mark);
         actual_store.is_some() && expected_store.is_some() && actual_store != expected_store
@@ -164,7 +166,7 @@ impl Link {
 
     /// Returns whether this link was created for the owner `mark`, but has not yet got the mark as
     /// its alias. Such a link is still in the interface group derived from `mark`.
-    pub fn is_unmarked_in_creation_group(&self, mark: Option<&str>) -> bool {
+    pub fn is_own_link_still_lacking_alias(&self, mark: Option<&str>) -> bool {
         self.group != 0
             && self.alias.is_none()
             && mark.is_some_and(|mark| link_creation_group_for_owner_mark(mark) == self.group)
@@ -208,7 +210,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
 
 /// Works like [`list`], but does not copy a snapshot's links.
 pub fn list_shared(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Link>>> {
-    netlink.dump_once("links", |netlink| {
+    netlink.dump_or_reuse_thread_snapshot("links", |netlink| {
         let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
     })
@@ -388,7 +390,11 @@ pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> Ker
     send_setlink(netlink, message_builder_for_name(name).append_attribute(attribute))
 }
 
-pub fn set_group(netlink: &mut NetlinkSocket, name: &IfName, group: u32) -> KernelResult<()> {
+pub fn set_interface_group(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    group: u32,
+) -> KernelResult<()> {
     send_setlink(netlink, message_builder_for_name(name).link_group(group))
 }
 

@@ -183,7 +183,7 @@ pub enum MarkChange {
 /// Stores the owner mark in a link's alias, and removes the link from the interface group that
 /// identified its owner until then. `MarkChange::Clear` does the reverse. Both changes are made in
 /// one message, so that a crash cannot separate them.
-pub fn set_or_clear_owner_mark(
+pub fn set_or_clear_owner_alias_and_group(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mark: &str,

@@ -155,10 +155,10 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
 
     link.snooping = parse_snooping(attrs);
     link.nf_call = BridgeNfCallFlags {
-        v4: is_option_on(attrs, IFLA_BR_NF_CALL_IPTABLES),
-        v6: is_option_on(attrs, IFLA_BR_NF_CALL_IP6TABLES),
+        v4: is_u8_attribute_set_to_one(attrs, IFLA_BR_NF_CALL_IPTABLES),
+        v6: is_u8_attribute_set_to_one(attrs, IFLA_BR_NF_CALL_IP6TABLES),
     };
-    link.vlan_filtering = is_option_on(attrs, IFLA_BR_VLAN_FILTERING);
+    link.vlan_filtering = is_u8_attribute_set_to_one(attrs, IFLA_BR_VLAN_FILTERING);
 
     // A kernel without VLAN filtering omits the VLAN protocol and default PVID (`br_fill_info` in
     // net/bridge/br_netlink.c).
@@ -170,7 +170,7 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
 }
 
 fn parse_snooping(attrs: AttributeReader<'_>) -> MulticastSnooping {
-    if !is_option_on(attrs, IFLA_BR_MCAST_SNOOPING) {
+    if !is_u8_attribute_set_to_one(attrs, IFLA_BR_MCAST_SNOOPING) {
         return MulticastSnooping::Off;
     }
 
@@ -180,14 +180,14 @@ fn parse_snooping(attrs: AttributeReader<'_>) -> MulticastSnooping {
     let per_vlan_bit = 1 << BR_BOOLOPT_MCAST_VLAN_SNOOPING;
     if option_bits & per_vlan_bit != 0 {
         MulticastSnooping::PerVlan
-    } else if is_option_on(attrs, IFLA_BR_MCAST_QUERIER) {
+    } else if is_u8_attribute_set_to_one(attrs, IFLA_BR_MCAST_QUERIER) {
         MulticastSnooping::Querying
     } else {
         MulticastSnooping::Passive
     }
 }
 
-fn is_option_on(attrs: AttributeReader<'_>, kind: u16) -> bool {
+fn is_u8_attribute_set_to_one(attrs: AttributeReader<'_>, kind: u16) -> bool {
     attrs.find(kind) == Some(&[1])
 }
 

@@ -70,7 +70,7 @@ pub fn parse_string_lossy(value: &[u8]) -> String {
 /// Copies the body of an address or routing rule message, replacing each non-ASCII byte of an
 /// interface name with `?`. The kernel allows any bytes in a name, but netlink-packet-route rejects
 /// names that are not UTF-8. Other `message` types are copied unchanged.
-pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
+pub fn copy_message_masking_non_ascii_names(message: u16, body: &[u8]) -> Vec<u8> {
     const FRA_IIFNAME: u16 = 3;
     const FRA_OIFNAME: u16 = 17;
     // The header lengths are those of `struct ifaddrmsg` and `struct fib_rule_hdr`.
@@ -124,7 +124,7 @@ impl AttributeWriter {
     }
 
     pub fn put(&mut self, kind: u16, value: &[u8]) {
-        self.put_length_prefixed(kind, |inner| inner.0.extend(value));
+        self.put_attribute_written_by_closure(kind, |inner| inner.0.extend(value));
     }
 
     /// Writes a string attribute, including its trailing NUL.
@@ -137,12 +137,12 @@ impl AttributeWriter {
     }
 
     pub fn put_nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
-        self.put_length_prefixed(kind | NLA_F_NESTED, body);
+        self.put_attribute_written_by_closure(kind | NLA_F_NESTED, body);
     }
 
     /// Writes an attribute whose value `body` produces. The 16-bit length does not overflow,
     /// because netpipe's attributes stay below 64 KiB.
-    fn put_length_prefixed(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
+    fn put_attribute_written_by_closure(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());

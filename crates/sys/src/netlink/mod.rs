@@ -51,7 +51,7 @@ const TYPE_FIELD: Range<usize> = 4..6;
 const FLAGS_FIELD: Range<usize> = 6..8;
 const SEQUENCE_FIELD: Range<usize> = 8..12;
 
-/// The error with which `exchange_once` and `read_datagram` ask `collect_with_retries` to repeat a
+/// The error with which `send_request_and_read_replies_once` and `read_datagram` ask `send_and_collect_replies_retrying` to repeat a
 /// request.
 const REPEAT_REQUEST: Errno = Errno::EINTR;
 
@@ -93,7 +93,9 @@ impl NetlinkRequest {
 }
 
 /// Encodes a change whose reply nobody reads.
-pub(super) fn encode_unacknowledged(message: &RouteNetlinkMessage) -> KernelResult<Vec<u8>> {
+pub(super) fn encode_request_without_ack_flag(
+    message: &RouteNetlinkMessage,
+) -> KernelResult<Vec<u8>> {
     let mut request = NetlinkRequest::from_rtnetlink(message, 0)?;
     request.write_header(0);
     Ok(request.bytes)
@@ -187,7 +189,7 @@ impl NetlinkSocket {
     /// acknowledgement.
     pub fn send_change(&mut self, message: &RouteNetlinkMessage, flags: u16) -> KernelResult<()> {
         let mut request = NetlinkRequest::from_rtnetlink(message, NLM_F_ACK | flags)?;
-        self.exchange_once(&mut request, |_| Ok(()))
+        self.send_request_and_read_replies_once(&mut request, |_| Ok(()))
     }
 
     /// Creates an object. Fails with EEXIST if it already exists.
@@ -209,10 +211,13 @@ impl NetlinkSocket {
         mut on_echo: impl FnMut(&[u8]),
     ) -> KernelResult<()> {
         let flags = NLM_F_ACK | NLM_F_ECHO | NLM_F_CREATE | NLM_F_EXCL;
-        self.exchange_once(&mut NetlinkRequest::from_rtnetlink(message, flags)?, |reply| {
-            on_echo(reply.body);
-            Ok(())
-        })
+        self.send_request_and_read_replies_once(
+            &mut NetlinkRequest::from_rtnetlink(message, flags)?,
+            |reply| {
+                on_echo(reply.body);
+                Ok(())
+            },
+        )
     }
 
     /// Queries one object, and returns the kernel's fully parsed reply messages. Unlike
@@ -221,9 +226,10 @@ impl NetlinkSocket {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
-        self.collect_with_retries(NetlinkRequest::from_rtnetlink(message, 0)?, |reply| {
-            reply.parse_rtnetlink().map(Some)
-        })
+        self.send_and_collect_replies_retrying(
+            NetlinkRequest::from_rtnetlink(message, 0)?,
+            |reply| reply.parse_rtnetlink().map(Some),
+        )
     }
 
     /// Queries one object, and parses the reply's body with `parse`. Returns `None` if the object
@@ -245,18 +251,18 @@ impl NetlinkSocket {
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
         let request = NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP)?;
-        self.collect_with_retries(request, |reply| reply.parse_rtnetlink().map(Some))
+        self.send_and_collect_replies_retrying(request, |reply| reply.parse_rtnetlink().map(Some))
     }
 
     /// Returns this namespace's `table` from the thread's snapshot, or else what `dump` returns.
-    pub(super) fn dump_once<T: 'static>(
+    pub(super) fn dump_or_reuse_thread_snapshot<T: 'static>(
         &mut self,
         table: &'static str,
         dump: impl FnOnce(&mut Self) -> KernelResult<Vec<T>>,
     ) -> KernelResult<Rc<Vec<T>>> {
         match snapshot::is_active().then(|| self.netns_cookie()) {
             None | Some(0) => dump(self).map(Rc::new),
-            Some(cookie) => snapshot::read_once(table, cookie, || dump(self)),
+            Some(cookie) => snapshot::read_or_reuse_snapshot_table(table, cookie, || dump(self)),
         }
     }
 
@@ -282,13 +288,13 @@ impl NetlinkSocket {
         request: NetlinkRequest,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.collect_with_retries(request, |reply| Ok(parse(reply.body)))
+        self.send_and_collect_replies_retrying(request, |reply| Ok(parse(reply.body)))
     }
 
     /// Sends a request and collects the parsed replies. Repeats the request after a retryable
     /// error. That includes a dump that the kernel marks as interrupted by a concurrent change
     /// (NLM_F_DUMP_INTR), because it may miss or duplicate objects.
-    fn collect_with_retries<T>(
+    fn send_and_collect_replies_retrying<T>(
         &mut self,
         mut request: NetlinkRequest,
         parse: impl Fn(&RawMessage<'_>) -> KernelResult<Option<T>>,
@@ -297,7 +303,7 @@ impl NetlinkSocket {
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             // Each attempt starts afresh, because the replies of a failed one may be incomplete.
             let mut replies = Vec::new();
-            let outcome = self.exchange_once(&mut request, |reply| {
+            let outcome = self.send_request_and_read_replies_once(&mut request, |reply| {
                 if let Some(parsed) = parse(reply)? {
                     replies.push(parsed);
                 }
@@ -315,7 +321,7 @@ impl NetlinkSocket {
 
     /// Sends a request once, and passes each reply that is not a control message to `on_reply`.
     /// Fails with `REPEAT_REQUEST` if a dump was interrupted.
-    fn exchange_once(
+    fn send_request_and_read_replies_once(
         &mut self,
         request: &mut NetlinkRequest,
         mut on_reply: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
@@ -359,7 +365,7 @@ impl NetlinkSocket {
         // Let the kernel drop replies silently, without ENOBUFS, when the socket's buffer is full.
         // The first errors are enough to report a failed batch.
         let _ = self.socket.set_no_enobufs(true);
-        keep_only_last_ack(&mut requests);
+        clear_ack_flag_except_on_last_request(&mut requests);
 
         let first_sequence = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
@@ -462,7 +468,7 @@ impl NetlinkSocket {
 
 /// Clears `NLM_F_ACK` in all requests but the last that has it, so that a successful batch is
 /// answered by a single acknowledgement.
-fn keep_only_last_ack(requests: &mut [NetlinkRequest]) {
+fn clear_ack_flag_except_on_last_request(requests: &mut [NetlinkRequest]) {
     let acked_requests = requests.iter_mut().filter(|request| request.flags & NLM_F_ACK != 0);
     for request in acked_requests.rev().skip(1) {
         request.flags &= !NLM_F_ACK;

@@ -23,8 +23,9 @@ impl RawMessage<'_> {
         let mut header = NetlinkHeader::default();
         header.message_type = self.kind;
         let parse = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
-        let parsed = parse(self.body)
-            .or_else(|_| parse(&attribute::copy_with_ascii_ifnames(self.kind, self.body)));
+        let parsed = parse(self.body).or_else(|_| {
+            parse(&attribute::copy_message_masking_non_ascii_names(self.kind, self.body))
+        });
         parsed.map_err(|error| KernelError { errno: libc::EBADMSG, text: Some(error.to_string()) })
     }
 

@@ -93,10 +93,10 @@ impl Netns {
     }
 
     pub fn is_current(&self) -> Result<bool> {
-        let original = OriginalThreadNetns::take_cached_or_open()
+        let original = OriginalThreadNetns::take_or_open_original_thread_netns()
             .map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))?;
         let is_same = self.is_same(&original.netns);
-        original.return_to_cache();
+        original.put_original_netns_in_thread_cache();
         Ok(is_same)
     }
 
@@ -128,7 +128,7 @@ impl Netns {
     /// The non-generic part of [`Self::run_inside`], split out so that it is compiled only once.
     fn run_inside_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
         let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
-        if let Some(_restore_guard) = NetnsRestoreGuard::for_current_thread() {
+        if let Some(_restore_guard) = NetnsRestoreGuard::new_guard_restoring_current_netns() {
             return enter().map_err(enter_failed_error);
         }
 
@@ -182,15 +182,15 @@ struct OriginalThreadNetns {
 
 impl OriginalThreadNetns {
     /// Removes the calling thread's namespace from the cache, or opens it.
-    /// [`OriginalThreadNetns::return_to_cache`] puts it back.
-    fn take_cached_or_open() -> nix::Result<Self> {
+    /// [`OriginalThreadNetns::put_original_netns_in_thread_cache`] puts it back.
+    fn take_or_open_original_thread_netns() -> nix::Result<Self> {
         if let Some(original) = ORIGINAL_THREAD_NETNS.take() {
             return Ok(original);
         }
         Ok(Self { netns: Netns::from_fd_unchecked(open_current()?)?, may_return: false })
     }
 
-    fn return_to_cache(self) {
+    fn put_original_netns_in_thread_cache(self) {
         // Ignore failure: the cache is already destroyed if the thread is exiting.
         let _ = ORIGINAL_THREAD_NETNS.try_with(|original| original.set(Some(self)));
     }
@@ -202,8 +202,8 @@ struct NetnsRestoreGuard(Option<OriginalThreadNetns>);
 impl NetnsRestoreGuard {
     /// Creates a guard for the calling thread. Returns `None` if the thread could not switch back,
     /// because it has no privileges in the user namespace that owns its network namespace.
-    fn for_current_thread() -> Option<Self> {
-        let mut original = OriginalThreadNetns::take_cached_or_open().ok()?;
+    fn new_guard_restoring_current_netns() -> Option<Self> {
+        let mut original = OriginalThreadNetns::take_or_open_original_thread_netns().ok()?;
         if !original.may_return {
             // Test whether the thread will be allowed to switch back, by entering the namespace
             // that it is already in. This changes nothing, but requires the same privileges.
@@ -224,7 +224,7 @@ impl Drop for NetnsRestoreGuard {
             // operations would affect the wrong namespace.
             std::process::abort();
         }
-        original.return_to_cache();
+        original.put_original_netns_in_thread_cache();
     }
 }
 

@@ -35,16 +35,16 @@ pub fn enter_netns_and_remount_sysfs(netns: &Netns) -> Result<Vec<String>> {
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
         .map_err(|errno| error_with_root_hint("cannot isolate mounts from the host", errno))?;
-    remount_sysfs()
+    remount_sysfs_keeping_submounts()
 }
 
 /// Replaces /sys with a sysfs for the current network namespace, and reattaches the mounts below
 /// it, which iproute2 loses. Returns a warning for each mount that was lost.
-fn remount_sysfs() -> Result<Vec<String>> {
+fn remount_sysfs_keeping_submounts() -> Result<Vec<String>> {
     let mount_table = mounts::list().or_fail_with(|| "cannot read the list of mounts".into())?;
     let mut warnings = Vec::new();
     let mut cloned_mounts = Vec::new();
-    for point in mounts::topmost_mount_points_below(&mount_table, Path::new(SYSFS_DIR)) {
+    for point in mounts::outermost_mount_points_under_dir(&mount_table, Path::new(SYSFS_DIR)) {
         let is_visible = matches!(mounts::find_mount_at(&mount_table, point), Ok(Some(_)));
         if !is_visible {
             continue;
@@ -55,7 +55,7 @@ fn remount_sysfs() -> Result<Vec<String>> {
         }
     }
 
-    replace_sysfs()?;
+    unmount_and_mount_fresh_sysfs()?;
 
     for (point, tree) in cloned_mounts {
         if let Err(errno) = attach_mount_tree(&tree, point) {
@@ -66,7 +66,7 @@ fn remount_sysfs() -> Result<Vec<String>> {
 }
 
 /// Unmounts /sys with everything below it, and mounts a sysfs for the current network namespace.
-fn replace_sysfs() -> Result<()> {
+fn unmount_and_mount_fresh_sysfs() -> Result<()> {
     // If /sys is read-only, as it is in a container, the replacement must be too.
     let read_only = statvfs(SYSFS_DIR).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY));
     let flags = if read_only { MsFlags::MS_RDONLY } else { MsFlags::empty() };

@@ -84,7 +84,8 @@ pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     // A recent scan answers without a thread, because `status` asks once for each container.
     let mut last_scan = lock_ignoring_poison(&LAST_SCAN);
     let is_trusted = last_scan.as_ref().is_some_and(|scan| {
-        scan.started_at >= since || run_on_helper_thread(|| scan.still_has_cookie(cookie))
+        scan.started_at >= since
+            || run_on_helper_thread(|| scan.is_cached_path_for_cookie_valid(cookie))
     });
     if !is_trusted {
         *last_scan = Some(run_on_helper_thread(CookieScan::run));
@@ -109,7 +110,7 @@ impl CookieScan {
 
     /// Returns whether this scan found a path for `cookie`, and that path still leads to the same
     /// namespace.
-    fn still_has_cookie(&self, cookie: u64) -> bool {
+    fn is_cached_path_for_cookie_valid(&self, cookie: u64) -> bool {
         self.paths.get(&cookie).is_some_and(|path| read_cookie(path) == Some(cookie))
     }
 }
@@ -122,12 +123,12 @@ fn read_cookie(path: &Path) -> Option<u64> {
 
 /// Lists the links in other namespaces whose parent is this namespace's link `index`, such as
 /// containers' macvlans. Namespaces with neither a name nor a process are not searched.
-pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
-    find_upper_links_of_any(&HashSet::from([index]))
+pub fn find_child_links_in_other_netns(index: u32) -> Result<Vec<Link>> {
+    find_children_of_links_in_other_netns(&HashSet::from([index]))
 }
 
-/// Works like [`find_upper_links`] for several parents, and enters each namespace once.
-pub fn find_upper_links_of_any(parents: &HashSet<u32>) -> Result<Vec<Link>> {
+/// Works like [`find_child_links_in_other_netns`] for several parents, and enters each namespace once.
+pub fn find_children_of_links_in_other_netns(parents: &HashSet<u32>) -> Result<Vec<Link>> {
     let current_netns = Netns::current()?;
     let current_netns = current_netns.as_fd();
     // Skip namespaces that have been deleted meanwhile, or that this process may not enter.

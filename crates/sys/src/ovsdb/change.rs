@@ -71,12 +71,13 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
     let outcome = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?;
-    let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
-        OvsBridgeConfig::ASSERT_ABSENT_OP => {
-            Error::conflict(format!("Open vSwitch bridge `{name}` already exists"))
-        }
-        _ => duplicate_name_or_failure_error(&error_context, rejection),
-    })?;
+    let cfg_number =
+        outcome.committed_cfg_number_or_error(|rejection| match rejection.operation {
+            OvsBridgeConfig::ASSERT_ABSENT_OP => {
+                Error::conflict(format!("Open vSwitch bridge `{name}` already exists"))
+            }
+            _ => duplicate_name_or_failure_error(&error_context, rejection),
+        })?;
 
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, or \
                     switch in userspace: --datapath netdev";
@@ -97,14 +98,15 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let bridge = port.bridge.as_str();
     let error_context = format!("cannot add `{name}` to `{bridge}`");
     let outcome = commit_and_bump_next_cfg(client, &port.build_create_ops())?;
-    let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
-        OvsPortConfig::ASSERT_BRIDGE_EXISTS_OP => Error::failed(format!(
-            "{error_context}: the bridge no longer exists"
-        ))
-        .with_hint("another program deleted it while netpipe was working: repeat the command"),
-        OvsPortConfig::ASSERT_ABSENT_OP => port_exists_error(client, name),
-        _ => duplicate_name_or_failure_error(&error_context, rejection),
-    })?;
+    let cfg_number =
+        outcome.committed_cfg_number_or_error(|rejection| match rejection.operation {
+            OvsPortConfig::ASSERT_BRIDGE_EXISTS_OP => Error::failed(format!(
+                "{error_context}: the bridge no longer exists"
+            ))
+            .with_hint("another program deleted it while netpipe was working: repeat the command"),
+            OvsPortConfig::ASSERT_ABSENT_OP => port_exists_error(client, name),
+            _ => duplicate_name_or_failure_error(&error_context, rejection),
+        })?;
 
     let hint = "see the log of ovs-vswitchd";
     if let Err(error) =
@@ -126,9 +128,9 @@ pub fn apply_bridge_setting(
 ) -> Result<()> {
     let error_context = format!("cannot change the Open vSwitch bridge `{name}`");
     let name = name.as_str();
-    let update = [setting.build_op(name)];
-    let undo = [previous.build_op(name)];
-    update_or_undo(client, name, &update, &undo, &error_context)
+    let update = [setting.build_bridge_setting_update_op(name)];
+    let undo = [previous.build_bridge_setting_update_op(name)];
+    commit_update_or_undo_if_not_applied(client, name, &update, &undo, &error_context)
 }
 
 /// Updates a port in place, which preserves the settings that netpipe does not manage. Restores
@@ -142,21 +144,22 @@ pub fn update_port(
     let error_context = format!("cannot change the port `{name}`");
     let update = port.build_update_ops(name, previous);
     let undo = previous.build_update_ops(name, port);
-    update_or_undo(client, name, &update, &undo, &error_context)
+    commit_update_or_undo_if_not_applied(client, name, &update, &undo, &error_context)
 }
 
 /// Commits `update`, and waits until the switch has applied it and can use the interface `name`.
 /// Commits `undo` if that wait fails.
-fn update_or_undo(
+fn commit_update_or_undo_if_not_applied(
     client: &mut OvsdbClient,
     name: &str,
     update: &[Value],
     undo: &[Value],
     error_context: &str,
 ) -> Result<()> {
-    let cfg_number = commit_and_bump_next_cfg(client, update)?.cfg_number_or_else(|rejection| {
-        duplicate_name_or_failure_error(error_context, rejection)
-    })?;
+    let cfg_number =
+        commit_and_bump_next_cfg(client, update)?.committed_cfg_number_or_error(|rejection| {
+            duplicate_name_or_failure_error(error_context, rejection)
+        })?;
 
     let hint = "see the log of ovs-vswitchd";
     if let Err(error) =
@@ -226,7 +229,7 @@ pub fn delete_bridge_if_owned(
     let operations = [
         // Assert that no port has been added since the bridge was read.
         build_assert_rows_op("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
-        build_mutate_op("Open_vSwitch", &all_rows(), &delete),
+        build_mutate_op("Open_vSwitch", &condition_matching_all_rows(), &delete),
     ];
     commit_deletion_and_wait(client, &operations, name)?;
     Ok(true)
@@ -260,7 +263,7 @@ enum CommitOutcome {
 }
 
 impl CommitOutcome {
-    fn cfg_number_or_else(
+    fn committed_cfg_number_or_error(
         self,
         to_error: impl FnOnce(OvsdbTransactionError) -> Error,
     ) -> Result<i64> {
@@ -282,7 +285,7 @@ fn commit_and_bump_next_cfg(
     let mut all_operations = operations.to_vec();
     all_operations.push(build_mutate_op(
         "Open_vSwitch",
-        &all_rows(),
+        &condition_matching_all_rows(),
         &json!([["next_cfg", "+=", 1]]),
     ));
     all_operations.push(json!({
@@ -311,9 +314,9 @@ fn commit_and_bump_next_cfg(
 /// Commits the rollback of a change. A transaction error counts as a failure, although OVSDB
 /// reports it as a result (RFC 7047 section 4.1.3).
 fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<()> {
-    commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
-        Error::failed("cannot undo the change").with_cause(transaction_error)
-    })?;
+    commit_and_bump_next_cfg(client, operations)?.committed_cfg_number_or_error(
+        |transaction_error| Error::failed("cannot undo the change").with_cause(transaction_error),
+    )?;
     Ok(())
 }
 
@@ -324,12 +327,13 @@ fn commit_deletion_and_wait(
     operations: &[Value],
     name: &IfName,
 ) -> Result<()> {
-    let cfg_number =
-        commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
+    let cfg_number = commit_and_bump_next_cfg(client, operations)?.committed_cfg_number_or_error(
+        |transaction_error| {
             Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
                 .with_cause(transaction_error)
                 .with_hint("another program changed it in the meantime: repeat the command")
-        })?;
+        },
+    )?;
 
     if !client.wait_for_config_applied(cfg_number, DELETE_TIMEOUT)? {
         tracing::info!(%name, "deleted from the database, but ovs-vswitchd has not applied the change");
@@ -407,7 +411,7 @@ fn duplicate_name_or_failure_error(
 }
 
 impl OvsBridgeSetting {
-    fn build_op(self, name: &str) -> Value {
+    fn build_bridge_setting_update_op(self, name: &str) -> Value {
         match self {
             Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
             Self::Mtu(mtu) => {
@@ -459,7 +463,11 @@ impl OvsBridgeConfig {
             build_insert_op("Interface", "interface", &interface),
             build_insert_op("Port", "port", &port),
             build_insert_op("Bridge", "bridge", &bridge_row),
-            build_mutate_op("Open_vSwitch", &all_rows(), &json!([["bridges", "insert", bridges]])),
+            build_mutate_op(
+                "Open_vSwitch",
+                &condition_matching_all_rows(),
+                &json!([["bridges", "insert", bridges]]),
+            ),
         ]
     }
 }
@@ -532,7 +540,7 @@ fn owner_mark_external_ids(mark: &str) -> Value {
     value::encode_map(&BTreeMap::from([(OWNER_MARK_EXTERNAL_ID.to_owned(), mark.to_owned())]))
 }
 
-fn all_rows() -> Value {
+fn condition_matching_all_rows() -> Value {
     json!([])
 }
 

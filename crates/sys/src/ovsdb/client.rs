@@ -112,11 +112,11 @@ impl OvsdbClient {
     /// Fails if the database gives no valid response or refuses the request itself, or if a signal
     /// arrives.
     pub(super) fn transact(&mut self, operations: &[Value]) -> Result<TransactionOutcome> {
-        self.transact_with_wait(operations, Duration::ZERO)
+        self.transact_with_extended_timeout(operations, Duration::ZERO)
     }
 
     /// Works like `transact`, for operations that the server may hold back for up to `wait`.
-    pub(super) fn transact_with_wait(
+    pub(super) fn transact_with_extended_timeout(
         &mut self,
         operations: &[Value],
         wait: Duration,
@@ -132,7 +132,7 @@ impl OvsdbClient {
         // Read until this request's response arrives. Skip any other, such as a late one to an
         // earlier request.
         let result = loop {
-            if let Some(response) = self.receive_message(deadline)?
+            if let Some(response) = self.receive_and_handle_one_message(deadline)?
                 && response.id == id
             {
                 break response.result;
@@ -217,7 +217,7 @@ impl OvsdbClient {
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
         while self.cur_cfg < cfg_number {
-            if let Err(error) = self.receive_message(deadline) {
+            if let Err(error) = self.receive_and_handle_one_message(deadline) {
                 // The transport has no distinct timeout error, so consult the clock. An interrupt
                 // by a signal stays an error, even after the deadline.
                 let is_timeout = Instant::now() >= deadline
@@ -230,11 +230,11 @@ impl OvsdbClient {
 
     /// Receives one message. Returns `None` for a message that is handled here: an echo, a
     /// notification, or the response to the `cur_cfg` monitor request.
-    fn receive_message(&mut self, deadline: Instant) -> Result<Option<Response>> {
+    fn receive_and_handle_one_message(&mut self, deadline: Instant) -> Result<Option<Response>> {
         let message = self.transport.receive(deadline)?;
         let params = &message["params"];
         match message["method"].as_str() {
-            None => return self.handle_response(message),
+            None => return self.check_response_and_consume_monitor_ack(message),
             Some("echo") => self.answer_echo(&message, deadline)?,
             Some("update") if params[0] == CUR_CFG_MONITOR_ID => {
                 self.track_cur_cfg_update(params.get(1));
@@ -253,7 +253,10 @@ impl OvsdbClient {
 
     /// Checks a response for an error. Consumes the response to the `cur_cfg` monitor request, and
     /// returns any other.
-    fn handle_response(&mut self, mut message: Value) -> Result<Option<Response>> {
+    fn check_response_and_consume_monitor_ack(
+        &mut self,
+        mut message: Value,
+    ) -> Result<Option<Response>> {
         let error = &message["error"];
         if !error.is_null() {
             return Err(self.request_refused_error(error));

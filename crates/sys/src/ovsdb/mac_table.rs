@@ -29,16 +29,16 @@ pub fn list_learned_macs(
         let interface = interfaces.find(|interface| interface.ofport == Some(ofport))?;
         Some((mac, interface.name.clone()))
     };
-    Some(table.lines().filter_map(parse_row).filter_map(name_port).collect())
+    Some(table.lines().filter_map(parse_fdb_show_row).filter_map(name_port).collect())
 }
 
 /// Returns false if ovs-vswitchd cannot be asked, or is older than 2.16.
-pub fn has_pin_command(db: &OvsdbRemote, interrupt: &Interrupt) -> bool {
+pub fn supports_fdb_add_command(db: &OvsdbRemote, interrupt: &Interrupt) -> bool {
     run_command(db, "list-commands", &[], interrupt).is_some_and(|list| list.contains("fdb/add"))
 }
 
 /// Returns whether `mac` is not pinned, although it can be.
-pub fn is_pin_missing(
+pub fn is_static_fdb_entry_missing(
     db: &OvsdbRemote,
     bridge: &IfName,
     vlan: VlanId,
@@ -50,7 +50,7 @@ pub fn is_pin_missing(
     };
     let [vlan, mac] = [vlan.to_string(), mac.to_string()];
     let is_pin = |row: &str| row.split_whitespace().skip(1).eq([&*vlan, &*mac, "static"]);
-    !table.lines().any(is_pin) && has_pin_command(db, interrupt)
+    !table.lines().any(is_pin) && supports_fdb_add_command(db, interrupt)
 }
 
 /// Makes the bridge send frames for `mac` to `port`, until ovs-vswitchd ends.
@@ -83,11 +83,11 @@ fn run_command(
         let path = entry.ok()?.path();
         let is_of_switch =
             path.extension()? == "ctl" && path.file_name()?.to_str()?.contains("switch");
-        is_of_switch.then(|| send_command(path, command, arguments, interrupt))?
+        is_of_switch.then(|| send_appctl_command(path, command, arguments, interrupt))?
     })
 }
 
-fn send_command(
+fn send_appctl_command(
     socket: PathBuf,
     command: &str,
     arguments: &[&str],
@@ -103,7 +103,7 @@ fn send_command(
 }
 
 /// Parses the columns `port VLAN MAC Age`. Returns `None` for the heading, and for the port `LOCAL`.
-fn parse_row(line: &str) -> Option<(i64, Mac)> {
+fn parse_fdb_show_row(line: &str) -> Option<(i64, Mac)> {
     let mut columns = line.split_whitespace();
     Some((columns.next()?.parse().ok()?, columns.nth(1)?.parse().ok()?))
 }

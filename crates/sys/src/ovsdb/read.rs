@@ -90,7 +90,7 @@ impl OvsPortRow {
             return true;
         }
 
-        prefix_before_docker_placeholder(port_mark)
+        mark_prefix_before_docker_endpoint_id(port_mark)
             .is_some_and(|prefix| mark.starts_with(&format!("{prefix}/")))
     }
 
@@ -104,14 +104,14 @@ impl OvsPortRow {
 
     /// Returns whether all of the port's interfaces are existing links on the host, rather than
     /// tunnels or internal interfaces.
-    pub fn is_system_port(&self) -> bool {
+    pub fn has_only_host_link_interfaces(&self) -> bool {
         self.interfaces.iter().all(|interface| matches!(interface.kind.as_str(), "" | "system"))
     }
 }
 
 /// Returns `PREFIX` if `mark` is `PREFIX/docker-ID` or `PREFIX/docker-ID/...`, where `ID` is a short
 /// Docker endpoint id, such as `0123456789ab`.
-fn prefix_before_docker_placeholder(mark: &str) -> Option<&str> {
+fn mark_prefix_before_docker_endpoint_id(mark: &str) -> Option<&str> {
     const ENDPOINT_ID_DIGITS: usize = 12;
 
     let (prefix, rest) = mark.rsplit_once("/docker-")?;
@@ -180,7 +180,7 @@ pub fn query_bridge_and_datapaths(
 
 /// Lists all bridges with their ports, sorted by name, in one transaction.
 pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
-    let [bridge_result, port_result, interface_result] = run_fixed_selects(
+    let [bridge_result, port_result, interface_result] = run_selects_into_array(
         client,
         &[
             build_select_op("Bridge", &json!([]), BRIDGE_COLUMNS_WITH_PORTS),
@@ -217,7 +217,7 @@ pub fn find_port_and_bridge(
     name: &str,
 ) -> Result<Option<(String, OvsPortRow)>> {
     let by_name = json!([["name", "==", name]]);
-    let [port_result, interface_result] = run_fixed_selects(
+    let [port_result, interface_result] = run_selects_into_array(
         client,
         &[
             build_select_ports_op(&by_name),
@@ -236,7 +236,7 @@ pub fn find_port_and_bridge(
     // A port's row does not name its bridge, so search for the bridge that refers to the port.
     let has_this_port = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
     let [bridge_result] =
-        run_fixed_selects(client, &[build_select_op("Bridge", &has_this_port, "name")])?;
+        run_selects_into_array(client, &[build_select_op("Bridge", &has_this_port, "name")])?;
     let bridge = first_row(&bridge_result).map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
 }
@@ -246,7 +246,7 @@ pub(super) fn find_bridge_with_port_uuids(
     name: &str,
 ) -> Result<Option<(OvsBridgeRow, Vec<String>)>> {
     let by_name = json!([["name", "==", name]]);
-    let [result] = run_fixed_selects(
+    let [result] = run_selects_into_array(
         client,
         &[build_select_op("Bridge", &by_name, BRIDGE_COLUMNS_WITH_PORTS)],
     )?;
@@ -259,8 +259,10 @@ pub(super) fn find_interface(
     name: &str,
 ) -> Result<Option<OvsInterfaceRow>> {
     let by_name = json!([["name", "==", name]]);
-    let [result] =
-        run_fixed_selects(client, &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)])?;
+    let [result] = run_selects_into_array(
+        client,
+        &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
+    )?;
     Ok(first_row(&result).map(parse_interface_row))
 }
 
@@ -290,7 +292,7 @@ fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Val
 }
 
 /// Runs a fixed number of selects, so that the caller can name each result.
-fn run_fixed_selects<const N: usize>(
+fn run_selects_into_array<const N: usize>(
     client: &mut OvsdbClient,
     operations: &[Value; N],
 ) -> Result<[Value; N]> {

@@ -30,7 +30,7 @@ pub fn wait_for_port_forwarding(
         "timeout": u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
     });
 
-    match client.transact_with_wait(&[wait], timeout)? {
+    match client.transact_with_extended_timeout(&[wait], timeout)? {
         TransactionOutcome::Committed(_) => Ok(true),
         TransactionOutcome::Rejected(error) if error.name == "timed out" => Ok(false),
         TransactionOutcome::Rejected(error) => {

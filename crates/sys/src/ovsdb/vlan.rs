@@ -35,7 +35,7 @@ impl OvsPortVlans {
         vlan.map_or(Self::Untagged, Self::Only)
     }
 
-    pub fn for_uplink(vlan: Option<PortVlanMode>) -> Self {
+    pub fn given_vlan_mode_or_all_vlans(vlan: Option<PortVlanMode>) -> Self {
         vlan.map_or(Self::All, Self::Only)
     }
 }
@@ -97,7 +97,7 @@ pub(super) fn fill_port_row_vlan_columns(vlan: &OvsPortVlans, row: &mut Value) {
 
 impl OvsPortRow {
     /// Returns the port's VLAN columns, unless they are empty or those of [`OvsPortVlans::Untagged`].
-    pub fn to_custom_vlans(&self) -> Option<OvsPortVlans> {
+    pub fn vlans_unless_default_or_untagged(&self) -> Option<OvsPortVlans> {
         let has_trunk = self.trunks.iter().any(|id| *id != UNTAGGED_VLAN);
         (has_trunk || self.tag.is_some() || self.vlan_mode.is_some()).then(|| {
             OvsPortVlans::Custom {

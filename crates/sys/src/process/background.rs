@@ -29,29 +29,32 @@ static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec { tv_sec: 0, tv_nsec: 
 
 /// Marks this process as long-running. It then uses threads, because a child process would remain
 /// as a zombie.
-pub fn mark_process_long_running() {
+pub fn prefer_threads_over_child_processes() {
     IS_LONG_RUNNING.store(true, Ordering::Relaxed);
 }
 
 /// Closes sockets without making the caller wait, as the last close of a packet socket would.
 pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     if !sockets.is_empty() {
-        run_in_background(sockets, None);
+        send_and_close_fds_in_background(sockets, None);
     }
 }
 
 /// Sends a datagram without making the caller wait. The returned pipe ends when the call has
 /// returned, and also if it could not be made.
-pub(crate) fn send_in_background(socket: OwnedFd, bytes: Vec<u8>) -> io::Result<PipeReader> {
+pub(crate) fn send_datagram_in_background(
+    socket: OwnedFd,
+    bytes: Vec<u8>,
+) -> io::Result<PipeReader> {
     let (reader, writer) = io::pipe()?;
     let datagram = Datagram { socket: socket.as_raw_fd(), bytes };
-    run_in_background(vec![socket, writer.into()], Some(datagram));
+    send_and_close_fds_in_background(vec![socket, writer.into()], Some(datagram));
     Ok(reader)
 }
 
 /// Sends `datagram` through one of `fds`, and closes them. If no thread or child can be started,
 /// nothing is sent, and the caller closes them.
-fn run_in_background(fds: Vec<OwnedFd>, datagram: Option<Datagram>) {
+fn send_and_close_fds_in_background(fds: Vec<OwnedFd>, datagram: Option<Datagram>) {
     if IS_LONG_RUNNING.load(Ordering::Relaxed) {
         let _ = std::thread::Builder::new().spawn(move || {
             if let Some(datagram) = datagram {
@@ -228,7 +231,8 @@ mod tests {
         let (mut output, output_end) = std::io::pipe().unwrap();
         // This is more than the socket's buffer, so the call lasts until it is read.
         let bytes = vec![7; 4 << 20];
-        let mut sender_done = super::send_in_background(sender.into(), bytes.clone()).unwrap();
+        let mut sender_done =
+            super::send_datagram_in_background(sender.into(), bytes.clone()).unwrap();
 
         drop(output_end);
         assert_eq!(output.read(&mut [0]).unwrap(), 0);

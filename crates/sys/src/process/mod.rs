@@ -5,8 +5,8 @@
 
 mod background;
 
-pub(crate) use background::send_in_background;
-pub use background::{close_sockets_in_background, mark_process_long_running};
+pub(crate) use background::send_datagram_in_background;
+pub use background::{close_sockets_in_background, prefer_threads_over_child_processes};
 
 use netpipe_base::lock_ignoring_poison;
 use std::ffi::{OsStr, OsString, c_int};
@@ -129,7 +129,7 @@ static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
 /// - `None`: this network namespace has no such socket, or `/proc` cannot be read.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER).clone();
-    if last_found.is_some_and(|listener| listener.is_still_open_for(pid, path)) {
+    if last_found.is_some_and(|listener| listener.is_cached_listener_fd_still_valid(pid, path)) {
         return Some(true);
     }
 
@@ -173,7 +173,7 @@ impl ListenerFd {
         Ok(None)
     }
 
-    fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
+    fn is_cached_listener_fd_still_valid(&self, pid: u32, path: &str) -> bool {
         self.pid == pid
             && self.path == path
             && std::fs::read_link(&self.fd).is_ok_and(|socket| socket == self.socket)

@@ -131,7 +131,7 @@ impl RawAddress {
     /// replaced. The label's suffix is dropped if it no longer fits, and the whole label if it does
     /// not start with `old_link`.
     #[must_use]
-    pub fn with_label_for_link(&self, old_link: &str, new_link: &str) -> Self {
+    pub fn with_label_renamed_for_new_link(&self, old_link: &str, new_link: &str) -> Self {
         Self { label: self.label_for_link(old_link, new_link), ..self.clone() }
     }
 
@@ -367,7 +367,8 @@ mod tests {
     #[test]
     fn a_label_follows_its_interface() {
         let address = sample_ipv4_address();
-        let label_on = |link: &str| address.with_label_for_link("eth0", link).label.unwrap();
+        let label_on =
+            |link: &str| address.with_label_renamed_for_new_link("eth0", link).label.unwrap();
         assert_eq!(label_on("br0"), "br0:1");
         assert_eq!(label_on("abcdefghijklmno"), "abcdefghijklmno");
     }

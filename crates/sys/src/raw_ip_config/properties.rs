@@ -43,7 +43,7 @@ fn address_header(family: u8, prefix: u8, flags: u8) -> Vec<u8> {
     [[family, prefix, flags, 0], SAMPLE_LINK.to_ne_bytes()].concat()
 }
 
-fn labelled_point_to_point_address() -> Vec<u8> {
+fn sample_labelled_ptp_address_message() -> Vec<u8> {
     let local = ip_text_to_bytes("10.0.0.5");
     let peer = ip_text_to_bytes("10.0.0.9");
     build_sample_message(
@@ -57,7 +57,7 @@ fn labelled_point_to_point_address() -> Vec<u8> {
     )
 }
 
-fn expiring_ipv6_address() -> Vec<u8> {
+fn sample_expiring_ipv6_address_message() -> Vec<u8> {
     let v6 = ip_text_to_bytes("fd00::5");
     let flags = libc::IFA_F_NOPREFIXROUTE.to_ne_bytes();
     build_sample_message(
@@ -73,7 +73,7 @@ fn expiring_ipv6_address() -> Vec<u8> {
 
 #[test]
 fn addresses_round_trip_through_a_record() {
-    let samples = [labelled_point_to_point_address(), expiring_ipv6_address()];
+    let samples = [sample_labelled_ptp_address_message(), sample_expiring_ipv6_address_message()];
 
     assert!(samples.iter().all(|body| address::parse_address_message(body).is_some()));
 
@@ -112,7 +112,7 @@ fn route_header(family: u8, prefix: u8) -> Vec<u8> {
     header
 }
 
-fn gateway_route_with_mtu() -> Vec<u8> {
+fn sample_route_message_with_mtu() -> Vec<u8> {
     let destination = ip_text_to_bytes("10.1.0.0");
     let via = ip_text_to_bytes("10.0.0.1");
     let metrics = build_sample_message(&[], &[(RTAX_MTU, &1400u32.to_ne_bytes())]);
@@ -128,7 +128,7 @@ fn gateway_route_with_mtu() -> Vec<u8> {
     )
 }
 
-fn default_route_with_two_next_hops() -> Vec<u8> {
+fn sample_multipath_default_route_message() -> Vec<u8> {
     // `struct rtnexthop`: the length with its gateway attribute, flags, weight minus one, and link.
     let mut hop_header = 16u16.to_ne_bytes().to_vec();
     hop_header.extend([RTNH_F_ONLINK, 0]);
@@ -141,7 +141,7 @@ fn default_route_with_two_next_hops() -> Vec<u8> {
     )
 }
 
-fn expiring_ipv6_route() -> Vec<u8> {
+fn sample_expiring_ipv6_route_message() -> Vec<u8> {
     let v6 = ip_text_to_bytes("fd00::");
     build_sample_message(
         &route_header(AF_INET6, 64),
@@ -151,9 +151,10 @@ fn expiring_ipv6_route() -> Vec<u8> {
 
 #[test]
 fn routes_round_trip_through_a_record() {
-    let multipath = default_route_with_two_next_hops();
+    let multipath = sample_multipath_default_route_message();
     assert_eq!(route::parse_kernel_route_per_next_hop(&multipath).unwrap().len(), 2);
-    let samples = [gateway_route_with_mtu(), multipath, expiring_ipv6_route()];
+    let samples =
+        [sample_route_message_with_mtu(), multipath, sample_expiring_ipv6_route_message()];
 
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {
         for (link, mut parsed) in route::parse_kernel_route_per_next_hop(body).unwrap_or_default() {

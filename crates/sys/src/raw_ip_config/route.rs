@@ -108,7 +108,7 @@ pub struct RawRoute {
     pub kept: Vec<PreservedAttribute>,
     /// Whether the route's next hops may be shared with other interfaces, so that it cannot be
     /// moved along with one. That is so for most routes with several next hops or a next-hop
-    /// object; see `MultipathNextHop::to_route` and `classify_next_hop_object` for the exceptions.
+    /// object; see `MultipathNextHop::to_route` and `flag_route_if_nexthop_object_shared` for the exceptions.
     #[serde(skip, default)]
     pub shared: bool,
     /// The id of the route's next-hop object, if the route is not `shared`. It is needed to delete
@@ -337,7 +337,7 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<RawLink
     }
 
     route.destination = IpNetwork::new(destination, *body.get(RTM_DST_LEN_OFFSET)?).ok()?;
-    classify_next_hop_object(&mut route, output_links.len());
+    flag_route_if_nexthop_object_shared(&mut route, output_links.len());
     if output_links.is_empty() && multipath_hops.is_empty() {
         // The route names no link, because it drops packets or uses a next-hop object.
         output_links.push(NO_LINK);
@@ -361,7 +361,7 @@ fn parse_secs_to_expiry(cache_info: &[u8]) -> Option<u32> {
 ///
 /// systemd-networkd creates one object per router and uses it only for that link's routes, so such
 /// a route can be recreated with a plain gateway.
-fn classify_next_hop_object(route: &mut RawRoute, link_count: usize) {
+fn flag_route_if_nexthop_object_shared(route: &mut RawRoute, link_count: usize) {
     let is_per_link_object = route.is_proto_ra() && link_count == 1;
     if route.next_hop_id.is_some() && !is_per_link_object {
         route.next_hop_id = None;
@@ -380,7 +380,7 @@ struct MultipathNextHop {
 
 impl MultipathNextHop {
     /// Parses the first `struct rtnexthop` and its attributes, and removes them from `bytes`.
-    fn take_from(bytes: &mut &[u8]) -> Option<Self> {
+    fn take_next_rtnexthop(bytes: &mut &[u8]) -> Option<Self> {
         const RTNEXTHOP_BYTES: usize = 8;
 
         // The struct starts with its length in two bytes, which includes the attributes after it.
@@ -419,7 +419,7 @@ impl MultipathNextHop {
 
 /// Parses the next hops of `RTA_MULTIPATH`, up to the first malformed one.
 fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
-    std::iter::from_fn(|| MultipathNextHop::take_from(&mut rest)).collect()
+    std::iter::from_fn(|| MultipathNextHop::take_next_rtnexthop(&mut rest)).collect()
 }
 
 pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {

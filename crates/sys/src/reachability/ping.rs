@@ -118,7 +118,8 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(MAX_STEPS_PER_ROUND);
         let candidates = sizes.clone().step_by(step as usize).skip(1);
-        let largest_passing = find_largest_passing(candidates, &passes).unwrap_or(sizes.start);
+        let largest_passing =
+            probe_sizes_for_largest_passing(candidates, &passes).unwrap_or(sizes.start);
         sizes = largest_passing..sizes.end.min(largest_passing + step);
     }
     sizes.start
@@ -126,7 +127,7 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
 
 /// Tries each size on a thread of its own, and returns the largest that passes, or `None` if all
 /// fail.
-fn find_largest_passing(
+fn probe_sizes_for_largest_passing(
     sizes: impl Iterator<Item = u32>,
     passes: &(impl Fn(u32) -> bool + Sync),
 ) -> Option<u32> {
@@ -148,7 +149,7 @@ pub fn ping_all_and_collect_reply_ttls(
 
     let mut sweep = PingSweep::open(addresses)?;
     for _ in 0..ROUNDS {
-        sweep.ping_unanswered();
+        sweep.ping_addresses_without_reply();
         sweep.await_replies(Instant::now() + timeout / ROUNDS);
     }
     Ok(sweep.reply_ttls)
@@ -174,7 +175,7 @@ impl<'a> PingSweep<'a> {
         })
     }
 
-    fn ping_unanswered(&mut self) {
+    fn ping_addresses_without_reply(&mut self) {
         for &destination in self.addresses {
             if !self.reply_ttls.contains_key(&destination) {
                 let packet = build_echo_request(destination, 0, self.echo);

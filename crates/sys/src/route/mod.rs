@@ -266,7 +266,7 @@ pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<
 }
 
 fn dump_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Route>>> {
-    netlink.dump_once("routes", |netlink| {
+    netlink.dump_or_reuse_thread_snapshot("routes", |netlink| {
         let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
         Ok(Vec::from_iter(replies.into_iter().filter_map(parse_main_table_route)))
     })
@@ -288,11 +288,16 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelRe
         IpFamily::V4 => "IPv4 routes",
         IpFamily::V6 => "IPv6 routes",
     };
-    let routes = netlink.dump_once(table, |netlink| dump_family(netlink, family));
+    let routes = netlink.dump_or_reuse_thread_snapshot(table, |netlink| {
+        dump_main_table_of_ip_family(netlink, family)
+    });
     routes.map(Rc::unwrap_or_clone)
 }
 
-fn dump_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Vec<Route>> {
+fn dump_main_table_of_ip_family(
+    netlink: &mut NetlinkSocket,
+    family: IpFamily,
+) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.address_family = match family {

@@ -65,10 +65,10 @@ pub fn list_routes_and_rules(
 
 /// Lists the IP rules whose only condition is a single source address.
 fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
-    RoutingRule::list(netlink, as_source_rule)
+    RoutingRule::list(netlink, to_source_ip_only_rule)
 }
 
-fn as_source_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
+fn to_source_ip_only_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
     let source = rule.from?.ip();
     let table = rule.table.unwrap_or(0);
     let source_rule = SourceRoutingRule { source, table };

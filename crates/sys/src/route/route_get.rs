@@ -53,17 +53,17 @@ pub fn lookup_route_from_ip(
     source: Option<IpAddr>,
     destination: IpAddr,
 ) -> KernelResult<RouteLookupResult> {
-    send_lookup(netlink, build_lookup_from(source, destination), None)
+    send_lookup(netlink, build_route_get_request_with_source(source, destination), None)
 }
 
 /// Lists the interfaces of all next hops of a multipath route, of which a lookup returns only one.
 /// The list is empty for any other route.
-pub fn list_multipath_links(
+pub fn list_multipath_next_hop_ifindexes(
     netlink: &mut NetlinkSocket,
     source: Option<IpAddr>,
     destination: IpAddr,
 ) -> KernelResult<Vec<u32>> {
-    let mut message = build_lookup_from(source, destination);
+    let mut message = build_route_get_request_with_source(source, destination);
     message.header.flags = RouteFlags::FibMatch;
 
     let mut links = Vec::new();
@@ -80,7 +80,10 @@ pub fn list_multipath_links(
     Ok(links)
 }
 
-fn build_lookup_from(source: Option<IpAddr>, destination: IpAddr) -> RouteMessage {
+fn build_route_get_request_with_source(
+    source: Option<IpAddr>,
+    destination: IpAddr,
+) -> RouteMessage {
     let mut message = build_lookup(destination);
     if let Some(source) = source {
         message.header.source_prefix_length = message.header.destination_prefix_length;

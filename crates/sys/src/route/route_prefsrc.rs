@@ -26,7 +26,7 @@ pub struct SavedPrefsrcRoute {
 
 /// Lists the IPv6 routes, in all tables, whose preferred source is `source`, except routes with a
 /// next-hop object.
-pub fn list_routes_with_source(
+pub fn list_ipv6_routes_with_prefsrc(
     netlink: &mut NetlinkSocket,
     source: IpAddr,
 ) -> KernelResult<Vec<SavedPrefsrcRoute>> {

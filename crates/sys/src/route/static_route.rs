@@ -33,7 +33,7 @@ pub struct StaticRoute<L> {
 impl<L> StaticRoute<L> {
     /// Returns a copy of this route with its link identified differently, such as by index instead
     /// of by name.
-    pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
+    pub fn with_output_link_identifier<M>(&self, link: Option<M>) -> StaticRoute<M> {
         StaticRoute { via: self.via, to: self.to, link, mtu: self.mtu }
     }
 }

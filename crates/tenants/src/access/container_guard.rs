@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use ipnetwork::IpNetwork;
 
 use super::desired::{
-    GUARD_TABLE, GuardedLink, HostLanAddresses, LABELS_MARK_CHAIN, build_guard_table,
-    build_label_guard_table,
+    GUARD_TABLE, GuardedLink, HostLanAddresses, LABELS_MARK_CHAIN,
+    build_filter_table_from_label_acls, build_in_container_filter_table,
 };
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
-use netpipe_exec::access_lists::replace_or_delete_container_table;
+use netpipe_exec::access_lists::replace_or_delete_container_nft_table;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::OutboundDestination;
@@ -35,42 +35,43 @@ impl GuardTableState {
         Ok(Self(netns.run_inside(read)?.unwrap_or(None)))
     }
 
-    /// Returns whether [`sync_guard`] would change the table of the attachment's container, which
+    /// Returns whether [`sync_container_filter_table`] would change the table of the attachment's container, which
     /// has the links `present`.
-    pub fn has_drift(
+    pub fn container_filter_table_has_drift(
         &self,
         ctx: &Context,
         attachment: GuardedAttachment<'_>,
         present: &[Link],
     ) -> Result<bool> {
         let (record, _) = attachment;
-        if !affects_guard(record) || record.netns_cookie == record.host_cookie {
+        if !attachment_may_need_filter_rules(record) || record.netns_cookie == record.host_cookie {
             return Ok(false);
         }
-        let Some(known) = self.select_relevant(ctx, &[attachment])? else {
+        let Some(known) = self.read_filter_settings_if_table_needed(ctx, &[attachment])? else {
             return Ok(false);
         };
 
         let container = ContainerLinks { cookie: record.netns_cookie, present };
         let links = container.describe(ctx, &known, None)?;
-        let Some(links) = links.filter(|links| !self.is_kept_for_labels(links)) else {
+        let Some(links) = links.filter(|links| !self.must_keep_label_only_filter_table(links))
+        else {
             return Ok(false);
         };
-        let desired = build_guard_table(&links, &list_public_host_subnets(ctx)?);
-        Ok(!self.is_equal_to(desired.as_ref()))
+        let desired = build_in_container_filter_table(&links, &list_public_host_subnets(ctx)?);
+        Ok(!self.matches_desired_filter_table(desired.as_ref()))
     }
 
     /// Returns whether the table has the lists of labels whose link is gone.
-    pub fn is_from_labels(&self) -> bool {
+    pub fn has_access_lists_from_labels(&self) -> bool {
         let is_marked = |table: &NftTableSnapshot| table.chains.contains_key(LABELS_MARK_CHAIN);
         self.0.as_ref().is_some_and(is_marked)
     }
 
-    fn is_kept_for_labels(&self, links: &[GuardedLink]) -> bool {
-        self.is_from_labels() && !has_routed_link(links)
+    fn must_keep_label_only_filter_table(&self, links: &[GuardedLink]) -> bool {
+        self.has_access_lists_from_labels() && !has_routed_link(links)
     }
 
-    fn is_equal_to(&self, desired: Option<&NftTable>) -> bool {
+    fn matches_desired_filter_table(&self, desired: Option<&NftTable>) -> bool {
         match (&self.0, desired) {
             (Some(actual), Some(desired)) => actual.diff_against_desired(desired).is_none(),
             (actual, desired) => actual.is_none() && desired.is_none(),
@@ -79,14 +80,14 @@ impl GuardTableState {
 
     /// Returns `None` if the table is to stay as it is: it is absent and the attachments have neither
     /// lists nor an exit, or a network has lost its record, and with it the default lists.
-    fn select_relevant<'a>(
+    fn read_filter_settings_if_table_needed<'a>(
         &self,
         ctx: &Context,
         attachments: &[GuardedAttachment<'a>],
     ) -> Result<Option<Vec<KnownAttachment<'a>>>> {
         let mut known = Vec::new();
         for &(record, network) in attachments {
-            let Some(link) = read_guarded_link(ctx, record, network)? else {
+            let Some(link) = read_filter_settings_of_attachment(ctx, record, network)? else {
                 return Ok(None);
             };
             known.push(KnownAttachment { record, link, index_on_host: None });
@@ -118,69 +119,70 @@ struct KnownAttachment<'a> {
 
 /// Makes the table in `netns` follow `attachments`, and the other links of netpipe's in it. An
 /// attachment's link may still be waiting for the engine to move it there.
-pub fn sync_guard(
+pub fn sync_container_filter_table(
     ctx: &Context,
     attachments: &[GuardedAttachment<'_>],
     netns: &Netns,
 ) -> Result<()> {
-    if !attachments.iter().any(|(record, _)| affects_guard(record)) {
+    if !attachments.iter().any(|(record, _)| attachment_may_need_filter_rules(record)) {
         return Ok(());
     }
-    update_guard(ctx, attachments, None, &AccessLists::default(), netns)
+    write_or_delete_container_filter(ctx, attachments, None, &AccessLists::default(), netns)
 }
 
 /// Updates the table in `netns` after the removal of an attachment's link. `labels` are the lists of
 /// the container's labels, which outlast its links.
-pub fn release_guard(
+pub fn sync_container_filter_after_detach(
     ctx: &Context,
     removed: &AttachmentRecord,
     labels: &AccessLists,
     netns: &Netns,
 ) -> Result<()> {
-    if !affects_guard(removed) {
+    if !attachment_may_need_filter_rules(removed) {
         return Ok(());
     }
-    update_guard(ctx, &[], Some(removed), labels, netns)
+    write_or_delete_container_filter(ctx, &[], Some(removed), labels, netns)
 }
 
 /// Updates the table in an attachment's target, if that is running and has the link.
-pub fn sync_guard_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if affects_guard(record)
+pub fn sync_container_filter_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if attachment_may_need_filter_rules(record)
         && let TargetState::Here(target) = target_state::query_for_record(ctx, record)?
         && record.is_in_netns(ctx.boot_id()?, target.netns.cookie()?)
     {
-        sync_guard(ctx, &[(record, None)], &target.netns)?;
+        sync_container_filter_table(ctx, &[(record, None)], &target.netns)?;
     }
     Ok(())
 }
 
 /// Updates the tables in this host's containers after a change of a network's default lists or exit.
-pub fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
+pub fn sync_container_filters_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     let members = [AttachmentFilter::Network(name)];
     for record in ctx.registry()?.find_attachments(&members)? {
-        sync_guard_or_warn(ctx, &record);
+        sync_container_filter_or_warn(ctx, &record);
     }
     Ok(())
 }
 
 /// Updates those tables in a tenant's containers that depend on the host's subnets.
-pub fn sync_guards_with_host_subnets(ctx: &Context, tenant: &TenantName) -> Result<()> {
+pub fn sync_filters_that_use_host_subnets(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let registry = ctx.registry()?;
-    let networks = BTreeMap::from_iter(registry.readable_networks()?);
+    let networks = BTreeMap::from_iter(registry.list_decodable_networks()?);
     for record in registry.find_attachments(&[AttachmentFilter::Tenant(tenant)])? {
         let network = record.network.as_ref().and_then(|name| networks.get(name));
-        let list = read_guarded_link(ctx, &record, network)?.and_then(|link| link.lists.outbound);
+        let list = read_filter_settings_of_attachment(ctx, &record, network)?
+            .and_then(|link| link.lists.outbound);
         let mut entries = list.iter().flat_map(|list| &list.entries);
         if entries.any(|entry| entry.to == OutboundDestination::Internet) {
-            sync_guard_or_warn(ctx, &record);
+            sync_container_filter_or_warn(ctx, &record);
         }
     }
     Ok(())
 }
 
 /// One container must not keep a change from the others, or from the router.
-fn sync_guard_or_warn(ctx: &Context, record: &AttachmentRecord) {
-    if let Err(error) = sync_guard_if_running(ctx, record) {
+fn sync_container_filter_or_warn(ctx: &Context, record: &AttachmentRecord) {
+    if let Err(error) = sync_container_filter_if_running(ctx, record) {
         ctx.warn(format!(
             "the other interfaces of `{}` are guarded only after `netpipe check --repair`: {error}",
             record.owner.target
@@ -190,7 +192,7 @@ fn sync_guard_or_warn(ctx: &Context, record: &AttachmentRecord) {
 
 /// Returns whether the table may have rules for the attachment. Any other link is filtered like one
 /// that is not netpipe's.
-pub fn affects_guard(record: &AttachmentRecord) -> bool {
+pub fn attachment_may_need_filter_rules(record: &AttachmentRecord) -> bool {
     !record.is_host_target() && (record.tenant.is_some() || has_leases(record))
 }
 
@@ -198,7 +200,7 @@ fn has_leases(record: &AttachmentRecord) -> bool {
     !record.leasing.requested_kinds.is_empty()
 }
 
-fn update_guard(
+fn write_or_delete_container_filter(
     ctx: &Context,
     attachments: &[GuardedAttachment<'_>],
     removed: Option<&AttachmentRecord>,
@@ -210,13 +212,13 @@ fn update_guard(
         return Ok(());
     }
     let state = GuardTableState::read(netns)?;
-    let Some(mut known) = state.select_relevant(ctx, attachments)? else {
+    let Some(mut known) = state.read_filter_settings_if_table_needed(ctx, attachments)? else {
         return Ok(());
     };
 
     // Look on the host first, so that a link is not missed while the engine moves it.
     for attachment in &mut known {
-        attachment.index_on_host = find_index_on_host(ctx, attachment.record)?;
+        attachment.index_on_host = find_ifindex_of_link_awaiting_move(ctx, attachment.record)?;
     }
     let netlink = netns.run_inside(NetlinkSocket::open)?;
     let mut netlink =
@@ -229,16 +231,16 @@ fn update_guard(
 
     let host_subnets = list_public_host_subnets(ctx)?;
     let desired = if !labels.is_empty() && !has_routed_link(&links) {
-        build_label_guard_table(&links, labels, &host_subnets)
-    } else if state.is_kept_for_labels(&links) {
+        build_filter_table_from_label_acls(&links, labels, &host_subnets)
+    } else if state.must_keep_label_only_filter_table(&links) {
         return Ok(());
     } else {
-        build_guard_table(&links, &host_subnets)
+        build_in_container_filter_table(&links, &host_subnets)
     };
-    if state.is_equal_to(desired.as_ref()) {
+    if state.matches_desired_filter_table(desired.as_ref()) {
         return Ok(());
     }
-    replace_or_delete_container_table(netns, GUARD_TABLE, desired)
+    replace_or_delete_container_nft_table(netns, GUARD_TABLE, desired)
 }
 
 struct ContainerLinks<'a> {
@@ -256,21 +258,23 @@ impl ContainerLinks<'_> {
         removed: Option<&AttachmentRecord>,
     ) -> Result<Option<Vec<GuardedLink>>> {
         let mut links = Vec::new();
-        for attachment in known.iter().filter(|known| affects_guard(known.record)) {
+        for attachment in
+            known.iter().filter(|known| attachment_may_need_filter_rules(known.record))
+        {
             // A moved link keeps its index if that is free (`__dev_change_net_namespace` in
             // net/core/dev.c).
             let is_free = |index: &u32| self.present.iter().all(|link| link.index != *index);
-            let index = self.find_index(attachment.record);
+            let index = self.find_attachment_ifindex(attachment.record);
             let index = index.or(attachment.index_on_host.filter(is_free));
             links.push(GuardedLink { index, ..attachment.link.clone() });
         }
 
         let excluded = Vec::from_iter(known.iter().map(|known| known.record).chain(removed));
-        for record in self.find_other_attachments(ctx, &excluded)? {
-            let Some(link) = read_guarded_link(ctx, &record, None)? else {
+        for record in self.find_other_attachments_in_netns(ctx, &excluded)? {
+            let Some(link) = read_filter_settings_of_attachment(ctx, &record, None)? else {
                 return Ok(None);
             };
-            let index = self.find_index(&record);
+            let index = self.find_attachment_ifindex(&record);
             links.push(GuardedLink { index, ..link });
         }
         links.sort_by_key(|link| link.index);
@@ -279,7 +283,7 @@ impl ContainerLinks<'_> {
 
     /// Finds an attachment's link under any name. Its owner mark lags behind a renamed record, so
     /// the MAC counts too, once the link is known to be in this container.
-    fn find_index(&self, record: &AttachmentRecord) -> Option<u32> {
+    fn find_attachment_ifindex(&self, record: &AttachmentRecord) -> Option<u32> {
         let mark = Some(record.owner_mark());
         let mut link = self.present.iter().find(|link| link.alias == mark);
         if link.is_none() && !record.awaits_engine_move() {
@@ -291,13 +295,14 @@ impl ContainerLinks<'_> {
 
     /// Returns the namespace's attachments but `excluded`, also those whose link is missing. They
     /// may belong to other targets that share the namespace.
-    fn find_other_attachments(
+    fn find_other_attachments_in_netns(
         &self,
         ctx: &Context,
         excluded: &[&AttachmentRecord],
     ) -> Result<Vec<AttachmentRecord>> {
-        let described =
-            Vec::from_iter(excluded.iter().filter_map(|record| self.find_index(record)));
+        let described = Vec::from_iter(
+            excluded.iter().filter_map(|record| self.find_attachment_ifindex(record)),
+        );
         let others = self.present.iter().filter(|link| !described.contains(&link.index));
         let macs = others.filter_map(|link| link.mac).filter(|mac| mac.0 != [0; 6]);
         let mut filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
@@ -315,10 +320,10 @@ impl ContainerLinks<'_> {
             }
         };
         records.retain(|record| {
-            let index = self.find_index(record);
+            let index = self.find_attachment_ifindex(record);
             let has_just_moved = record.awaits_engine_move() && index.is_some();
             (has_just_moved || record.is_in_netns(boot_id, self.cookie))
-                && affects_guard(record)
+                && attachment_may_need_filter_rules(record)
                 && excluded.iter().all(|other| other.owner != record.owner)
                 && index.is_none_or(|index| !described.contains(&index))
         });
@@ -328,7 +333,7 @@ impl ContainerLinks<'_> {
 
 /// Describes an attachment's link, but for its index. Returns `None` if the record of its network is
 /// lost.
-fn read_guarded_link(
+fn read_filter_settings_of_attachment(
     ctx: &Context,
     record: &AttachmentRecord,
     known_network: Option<&NetworkSpec>,
@@ -342,7 +347,8 @@ fn read_guarded_link(
     };
 
     let complete_link = |network: &NetworkSpec| {
-        let own_lists = record.applicable_lists(record.own_access_lists(), Some(network));
+        let own_lists =
+            record.filter_enforceable_access_lists(record.own_access_lists(), Some(network));
         GuardedLink {
             lists: network.effective_access_lists(own_lists.clone()),
             own_lists,
@@ -358,7 +364,10 @@ fn read_guarded_link(
     })
 }
 
-fn find_index_on_host(ctx: &Context, record: &AttachmentRecord) -> Result<Option<u32>> {
+fn find_ifindex_of_link_awaiting_move(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<u32>> {
     if !record.awaits_engine_move() {
         return Ok(None);
     }

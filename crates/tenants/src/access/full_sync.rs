@@ -29,7 +29,7 @@ pub(crate) fn plan_access_table_change(
     router: &RouterSnapshot<'_>,
     full_comparison: bool,
 ) -> Result<Option<PlannedChange>> {
-    let mut table = ACCESS_TABLE.open_in_netns(router.netns)?;
+    let mut table = ACCESS_TABLE.open_nft_table_in_netns(router.netns)?;
     let RouterSnapshot { managed_networks, tenant, .. } = router;
     let needs_comparison = match &mut table {
         Some(table) => {
@@ -39,7 +39,7 @@ pub(crate) fn plan_access_table_change(
         // needs it.
         None => {
             has_access_lists(managed_networks, tenant, router.routed_attachments)
-                || has_own_list_in_vlan(ctx, managed_networks, tenant)?
+                || any_vlan_container_has_own_acl(ctx, managed_networks, tenant)?
         }
     };
     if !needs_comparison {
@@ -48,13 +48,13 @@ pub(crate) fn plan_access_table_change(
 
     tracing::debug!(%tenant, "comparing all access lists");
     let build_desired = |snapshot: &mut NftTableSnapshot| {
-        Ok(read_access_table_inputs(ctx, router)?.build_desired_ruleset(snapshot))
+        Ok(read_access_table_inputs(ctx, router)?.build_ruleset_and_prune_snapshot(snapshot))
     };
     ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, build_desired)
 }
 
 /// Returns whether a container of this host has its own list in one of the tenant's VLANs.
-pub(super) fn has_own_list_in_vlan(
+pub(super) fn any_vlan_container_has_own_acl(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
@@ -84,16 +84,19 @@ pub(super) fn is_base_ruleset_intact(
 
     let mut actual = NftTableSnapshot::default();
     for chain in desired.chains.keys() {
-        let comments =
-            table.read_rule_comments(chain).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let comments = table
+            .read_rule_comments_if_chain_exists(chain)
+            .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?;
         if let Some(comments) = comments {
             actual.chains.insert(chain.clone(), comments);
         }
     }
     for set in access::desired::lan_and_host_sets() {
-        actual
-            .elements
-            .extend(table.read_set_elements(&set).or_fail_with(ACCESS_TABLE.read_error_message())?);
+        actual.elements.extend(
+            table
+                .read_set_elements(&set)
+                .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?,
+        );
     }
 
     let patch = NftTablePatch::from_diff(
@@ -160,7 +163,7 @@ fn router_ports_by_address(router_state: &RouterNetlinkDump) -> BTreeMap<IpAddr,
 /// Converges the whole access list table of an existing router. The caller must hold the routes
 /// lock.
 pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = read_router_and_compare_in_full(ctx, tenant)?;
+    let change = plan_full_access_table_comparison(ctx, tenant)?;
     let creates_table = change.as_ref().is_some_and(PlannedChange::creates_access_table);
 
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
@@ -175,18 +178,18 @@ pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -
 /// names that were recorded while it ran.
 pub fn reconverge_new_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     // Leave out a change that would create the table once more: it would need another pass itself.
-    let change = read_router_and_compare_in_full(ctx, tenant)?
+    let change = plan_full_access_table_comparison(ctx, tenant)?
         .filter(|change| !change.creates_access_table());
     ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
 }
 
-fn read_router_and_compare_in_full(
+fn plan_full_access_table_comparison(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<PlannedChange>> {
     let full_comparison = true;
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    router_snapshot::with_freshly_read_snapshot(
+    router_snapshot::run_with_fresh_router_snapshot(
         ctx,
         managed_networks.for_tenant(tenant),
         |router| plan_access_table_change(ctx, router, full_comparison),
@@ -195,7 +198,7 @@ fn read_router_and_compare_in_full(
 
 /// Updates the `lan` and `host` sets after a command has changed the host's addresses, by
 /// converging the whole access list table of each router that has one.
-pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
+pub fn converge_acls_after_host_ip_change(ctx: &Context) -> Result<bool> {
     let mut changed = false;
     for tenant in lookup::list_tenants_with_router(ctx)? {
         if router_has_access_table(ctx, &tenant)? {

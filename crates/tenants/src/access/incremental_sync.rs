@@ -14,7 +14,7 @@ use crate::change_plan::ConvergePlan;
 use crate::incremental_table::group_attachments_by_tenant;
 use crate::managed_network::ManagedNetworks;
 use crate::mesh::member::AccessListIdentity;
-use crate::mesh::model::MeshChange;
+use crate::mesh::model::IncrementalRouterUpdate;
 use crate::{access, lookup, router_snapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
@@ -44,7 +44,7 @@ pub(crate) fn converge_attachment_access_lists(
             let _lock = ctx.lock_routes()?;
             changed |= patch_table_for_attachments(ctx, tenant, &tenant_records)?;
         } else {
-            delete_flows_of_detached(ctx, tenant, &tenant_records)?;
+            delete_conntrack_of_detached_ips(ctx, tenant, &tenant_records)?;
         }
     }
     Ok(changed)
@@ -53,7 +53,7 @@ pub(crate) fn converge_attachment_access_lists(
 /// Deletes the conntrack entries of detached attachments' addresses, so that the next owner of an
 /// address receives no replies meant for the previous owner. In a router with access lists, the
 /// table's patch does this instead.
-fn delete_flows_of_detached(
+fn delete_conntrack_of_detached_ips(
     ctx: &Context,
     tenant: &TenantName,
     records: &[&AttachmentRecord],
@@ -65,7 +65,7 @@ fn delete_flows_of_detached(
     let mut vacated_ips = BTreeSet::new();
     for record in records.iter().filter(|record| record.detaching) {
         // Skip addresses that the record still lists, but no longer owns.
-        let lost_ips = ctx.registry()?.find_lost_addresses(record)?;
+        let lost_ips = ctx.registry()?.find_recorded_ips_not_owned_in_store(record)?;
         vacated_ips.extend(
             record.addresses.iter().map(|address| address.ip()).filter(|ip| !lost_ips.contains(ip)),
         );
@@ -153,7 +153,7 @@ fn patch_table_for_attachments(
     tenant: &TenantName,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
-    let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
+    let Some(mut table) = ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? else {
         return full_sync::converge_tenant_access_table(ctx, tenant);
     };
 
@@ -172,8 +172,13 @@ fn patch_table_for_attachments(
         return full_sync::converge_tenant_access_table(ctx, tenant);
     }
 
-    let entries =
-        read_and_build_entries(ctx, &mut table, &managed_networks, records, &current_records)?;
+    let entries = read_actual_and_build_desired_entries(
+        ctx,
+        &mut table,
+        &managed_networks,
+        records,
+        &current_records,
+    )?;
     let removes_last_list = removes_last_access_list(&table, &entries, records);
     drop(table);
 
@@ -219,7 +224,7 @@ fn removes_last_access_list(
 /// Returns the entries for the addresses in `former_records`, the records as the caller knows them,
 /// and in `current_records`, as reread from the store. Skips addresses that now belong to other
 /// attachments.
-fn read_and_build_entries(
+fn read_actual_and_build_desired_entries(
     ctx: &Context,
     table: &mut OpenNftTable,
     managed_networks: &ManagedNetworks,
@@ -228,11 +233,17 @@ fn read_and_build_entries(
 ) -> Result<ComparedEntries> {
     let mut compared = ComparedEntries::default();
     for (ip, current_record) in current_record_by_address(former_records, current_records) {
-        let AddressEntries { ownership, mut entries } =
-            read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let AddressEntries { ownership, mut entries } = read_nft_entries_for_ip(table, ip)
+            .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?;
         // Leave the entries alone if another container has taken the address over.
         if let Some(ownership) = ownership
-            && has_passed_to_other_owner(ctx, ip, ownership.owner, former_records, current_record)?
+            && has_ip_passed_to_other_attachment(
+                ctx,
+                ip,
+                ownership.owner,
+                former_records,
+                current_record,
+            )?
         {
             continue;
         }
@@ -240,7 +251,7 @@ fn read_and_build_entries(
         // Without a current record, nothing is desired, so the patch deletes the address's entries.
         if let Some(record) = current_record {
             add_desired_entries_for_ip(&mut compared.desired, managed_networks, record, ip);
-            hide_entries_to_keep(&mut entries, managed_networks, record, ip);
+            exempt_kept_ip_entries_from_deletion(&mut entries, managed_networks, record, ip);
         }
         compared.actual.chains.extend(entries.chains);
         compared.actual.elements.extend(entries.elements);
@@ -250,7 +261,7 @@ fn read_and_build_entries(
 
 /// Returns whether `table_owner`, whom the table names as the owner of `ip`, has taken the address
 /// over from `former_records`. `current_record` is the record that still lists `ip`, if any.
-fn has_passed_to_other_owner(
+fn has_ip_passed_to_other_attachment(
     ctx: &Context,
     ip: IpAddr,
     table_owner: AddressOwnerHash,
@@ -279,12 +290,12 @@ fn current_record_by_address<'r>(
 ) -> BTreeMap<IpAddr, Option<&'r AttachmentRecord>> {
     let mut by_address = BTreeMap::new();
     for record in former_records {
-        for address in record.routed_addresses() {
+        for address in record.addresses_routed_by_tenant_router() {
             by_address.insert(address.ip(), None);
         }
     }
     for record in current_records {
-        for address in record.routed_addresses() {
+        for address in record.addresses_routed_by_tenant_router() {
             by_address.insert(address.ip(), Some(record));
         }
     }
@@ -304,13 +315,13 @@ fn add_desired_entries_for_ip(
 }
 
 /// Removes from `actual` the entries of `ip` that must stay. A patch deletes only what it sees.
-fn hide_entries_to_keep(
+fn exempt_kept_ip_entries_from_deletion(
     actual: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    access::desired::preserve_lost_network_chains(actual, managed_networks, record, ip);
+    access::desired::exempt_lost_network_chains_from_patch(actual, managed_networks, record, ip);
 }
 
 /// Returns whether the router's access lists or names for an attachment differ from its record.
@@ -321,20 +332,20 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
     };
     let store = ctx.store_id()?;
     // A missing table is a fault only if the attachment has lists of its own.
-    let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
+    let Some(mut table) = ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? else {
         let are_new = false;
         return needs_access_table(ctx, &[record], are_new);
     };
 
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    for address in record.routed_addresses() {
+    for address in record.addresses_routed_by_tenant_router() {
         let ip = address.ip();
         let mut actual = read_nft_entries_for_ip(&mut table, ip)
-            .or_fail_with(ACCESS_TABLE.read_error_message())?
+            .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?
             .entries;
         let mut desired = DesiredTableContents::default();
         add_desired_entries_for_ip(&mut desired, &managed_networks, record, ip);
-        hide_entries_to_keep(&mut actual, &managed_networks, record, ip);
+        exempt_kept_ip_entries_from_deletion(&mut actual, &managed_networks, record, ip);
 
         let patch = ACCESS_TABLE.plan_patch(store, tenant, &actual, desired);
         if patch.is_some() {
@@ -375,7 +386,7 @@ fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool
     )?;
     let remaining = routed.iter().filter(|record| !record.detaching);
     Ok(!access::desired::has_access_lists(&managed_networks, tenant, remaining)
-        && !full_sync::has_own_list_in_vlan(ctx, &managed_networks, tenant)?)
+        && !full_sync::any_vlan_container_has_own_acl(ctx, &managed_networks, tenant)?)
 }
 
 /// Applies other hosts' changes of container names to a tenant's router, in order, and returns
@@ -384,10 +395,11 @@ fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool
 pub(crate) fn apply_remote_container_name_changes(
     ctx: &Context,
     tenant: &TenantName,
-    changes: &[MeshChange],
+    changes: &[IncrementalRouterUpdate],
 ) -> Result<bool> {
-    let is_name_change =
-        |change: &MeshChange| matches!(change, MeshChange::Named(..) | MeshChange::Unnamed(..));
+    let is_name_change = |change: &IncrementalRouterUpdate| {
+        matches!(change, IncrementalRouterUpdate::Named(..) | IncrementalRouterUpdate::Unnamed(..))
+    };
     if !changes.iter().any(is_name_change) || !router_has_access_table(ctx, tenant)? {
         return Ok(false);
     }
@@ -395,11 +407,11 @@ pub(crate) fn apply_remote_container_name_changes(
     // Take the lock, so that a concurrent sync of the whole table finishes first. That sync may
     // have read the store before these changes were made.
     let _lock = ctx.lock_routes()?;
-    let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
+    let Some(mut table) = ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? else {
         return Ok(false);
     };
 
-    let replay = replay_name_changes(&mut table, changes)?;
+    let replay = replay_name_changes_in_memory(&mut table, changes)?;
     drop(table);
 
     // An address that has ended up without an owner gets no elements, so the patch deletes its old
@@ -430,21 +442,26 @@ struct NameReplay {
 }
 
 /// Replays the name changes in memory. Skips the addresses of local attachments.
-fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Result<NameReplay> {
+fn replay_name_changes_in_memory(
+    table: &mut OpenNftTable,
+    changes: &[IncrementalRouterUpdate],
+) -> Result<NameReplay> {
     let mut replay = NameReplay::default();
     for change in changes {
-        let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
+        let (IncrementalRouterUpdate::Named(ip, _) | IncrementalRouterUpdate::Unnamed(ip, _)) =
+            change
+        else {
             continue;
         };
 
         // An address's first change starts from what the table records.
         if !replay.ownerships.contains_key(ip) {
             let in_table = read_nft_entries_for_ip(table, *ip)
-                .or_fail_with(ACCESS_TABLE.read_error_message())?;
+                .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?;
             // If the address belongs to a container of this host, another host's removal must not
             // touch its names, and another host's claim to the address is reported.
             if in_table.is_local_address() {
-                if matches!(change, MeshChange::Named(..)) {
+                if matches!(change, IncrementalRouterUpdate::Named(..)) {
                     replay.first_disputed_ip.get_or_insert(*ip);
                 }
                 continue;
@@ -453,17 +470,20 @@ fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Resu
             replay.ownerships.insert(*ip, in_table.ownership);
         }
 
-        apply_name_change(replay.ownerships.entry(*ip).or_default(), change);
+        apply_name_change_to_ip_ownership(replay.ownerships.entry(*ip).or_default(), change);
     }
     Ok(replay)
 }
 
-fn apply_name_change(ownership: &mut Option<HashedAddressOwnership>, change: &MeshChange) {
+fn apply_name_change_to_ip_ownership(
+    ownership: &mut Option<HashedAddressOwnership>,
+    change: &IncrementalRouterUpdate,
+) {
     match change {
-        MeshChange::Named(_, member) => {
+        IncrementalRouterUpdate::Named(_, member) => {
             *ownership = Some(HashedAddressOwnership::new(member, ON_OTHER_HOST));
         }
-        MeshChange::Unnamed(_, owner) => {
+        IncrementalRouterUpdate::Unnamed(_, owner) => {
             // Clear the names only if this attachment still owns the address: a renamed record is
             // written before its former key is deleted.
             let is_owner = ownership
@@ -505,8 +525,9 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
 
     // The ownership says which names the address has, and so which keys to look up in the set of
     // names.
-    let ownership = HashedAddressOwnership::parse_map_elements(&entries.elements).remove(&ip);
-    let name_keys = ownership.iter().flat_map(|ownership| ownership.name_set_keys(ip));
+    let ownership =
+        HashedAddressOwnership::parse_owner_map_into_ip_ownerships(&entries.elements).remove(&ip);
+    let name_keys = ownership.iter().flat_map(|ownership| ownership.name_hash_and_ip_set_keys(ip));
     for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
         if let Some(element) = table.get_element(&set, &key)? {
             entries.elements.insert(element);
@@ -514,7 +535,7 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
     }
 
     for chain in access::desired::chain_names_for_address(ip) {
-        if let Some(comments) = table.read_rule_comments(&chain)? {
+        if let Some(comments) = table.read_rule_comments_if_chain_exists(&chain)? {
             entries.chains.insert(chain, comments);
         }
     }

@@ -12,7 +12,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::router::stale::StaleRouterFirewallState;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{OpenNftTable, SetElement};
@@ -24,14 +24,14 @@ pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDe
     layout: desired::build_nft_table_skeleton,
     describe: desired::describe_access_list_drift,
     stale: |patch| {
-        StaleRouterEntries::AddressOwners(Box::new(desired::find_ips_changing_owner_in_patch(
-            patch,
-        )))
+        StaleRouterFirewallState::AddressOwners(Box::new(
+            desired::find_ips_changing_owner_in_patch(patch),
+        ))
     },
 };
 
 pub fn router_has_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
+    Ok(ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)?.is_some())
 }
 
 /// Reads the addresses that the keywords `lan` and `host` in access lists refer to. The calling
@@ -56,7 +56,7 @@ fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
 /// Adds or renews the `new` addresses from DNS answers in a router's nftables sets, and deletes the
 /// `expired` addresses that are not in use. Takes no lock, and does nothing if the router has no
 /// access lists.
-pub fn update_resolved_ips(
+pub fn update_dns_allowed_ips_in_nft_set(
     router_netns_name: &str,
     new: &[AllowedDnsAnswer],
     expired: &[AllowedDnsAnswer],
@@ -67,7 +67,7 @@ pub fn update_resolved_ips(
         return Ok(());
     };
 
-    to_delete.retain(|element| is_safe_to_delete(&mut table, element));
+    to_delete.retain(|element| is_dns_allowed_ip_unused(&mut table, element));
     netpipe_exec::access_lists::update_timed_set_elements(
         table,
         &to_add,
@@ -84,18 +84,20 @@ fn to_set_elements(answers: &[AllowedDnsAnswer]) -> Vec<SetElement> {
 }
 
 fn open_table_by_netns_name(name: &str) -> Result<Option<OpenNftTable>> {
-    ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(name)?.as_ref())
+    ACCESS_TABLE.open_nft_table_in_netns(open_named_netns_if_exists(name)?.as_ref())
 }
 
 /// Returns whether an address from a DNS answer is known to be unused. Traffic to the address
 /// raises its element's timeout above `RESOLVED_IP_TIMEOUT`. If the timeout cannot be read, the
 /// address counts as in use.
-fn is_safe_to_delete(table: &mut OpenNftTable, element: &SetElement) -> bool {
-    table.expires_later_than(element, RESOLVED_IP_TIMEOUT).is_ok_and(|is_in_use| !is_in_use)
+fn is_dns_allowed_ip_unused(table: &mut OpenNftTable, element: &SetElement) -> bool {
+    table
+        .would_element_outlast_renewal(element, RESOLVED_IP_TIMEOUT)
+        .is_ok_and(|is_in_use| !is_in_use)
 }
 
 /// Returns the `answers` that are in a router's set of resolved addresses.
-pub fn filter_dns_answers_in_nft_set(
+pub fn keep_dns_answers_present_in_nft_set(
     router_netns_name: &str,
     mut answers: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
@@ -115,11 +117,11 @@ pub fn filter_dns_answers_in_nft_set(
 /// host.
 pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlowLogEntry>> {
     let mut entries = Vec::new();
-    if let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? {
+    if let Some(mut table) = ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? {
         for set in deny_log_sets() {
             let elements = table
                 .read_element_counters(&set)
-                .or_fail_with(ACCESS_TABLE.read_error_message())?;
+                .or_fail_with(ACCESS_TABLE.build_table_read_error_context())?;
             entries.extend(elements.iter().filter_map(DeniedFlowLogEntry::from_set_element));
         }
     }
@@ -132,10 +134,10 @@ pub fn read_deny_counters(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<DeniedPacketTotals>> {
-    let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
+    let Some(mut table) = ACCESS_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? else {
         return Ok(None);
     };
     let totals =
         DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain));
-    totals.map(Some).or_fail_with(ACCESS_TABLE.read_error_message())
+    totals.map(Some).or_fail_with(ACCESS_TABLE.build_table_read_error_context())
 }

@@ -12,7 +12,7 @@ mod kernel_table;
 pub mod validate;
 
 pub(crate) use full_sync::{
-    converge_host_address_sets, plan_access_table_change, reconverge_new_access_table,
+    converge_acls_after_host_ip_change, plan_access_table_change, reconverge_new_access_table,
 };
 pub use incremental_sync::attachment_has_access_list_drift;
 pub(crate) use incremental_sync::{
@@ -20,6 +20,6 @@ pub(crate) use incremental_sync::{
     converge_renamed_attachment,
 };
 pub use kernel_table::{
-    filter_dns_answers_in_nft_set, read_deny_counters, read_deny_log,
-    read_host_lan_addresses_by_netlink, router_has_access_table, update_resolved_ips,
+    keep_dns_answers_present_in_nft_set, read_deny_counters, read_deny_log,
+    read_host_lan_addresses_by_netlink, router_has_access_table, update_dns_allowed_ips_in_nft_set,
 };

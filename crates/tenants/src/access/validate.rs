@@ -3,7 +3,7 @@
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_registry::outdated_hosts::require_agents_to_read;
+use netpipe_registry::outdated_hosts::require_agents_support_record_version;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::VERSION_WITH_SEGMENT_LIST;
 use netpipe_spec::{AccessLists, AttachLinkOptions, NetworkName, NetworkSpec};
@@ -12,9 +12,13 @@ use netpipe_spec::{AccessLists, AttachLinkOptions, NetworkName, NetworkSpec};
 pub fn validate_default_lists(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     let lists = spec.default_access_lists();
     lists.check_enforceable(&format_args!("network `{name}`"), spec)?;
-    if spec.outbound.is_some() && spec.is_tenant_segment() {
+    if spec.outbound.is_some() && spec.is_tenant_layer2_network() {
         let feature = "--out in a VLAN or on layer 2";
-        require_agents_to_read(ctx.records.kv()?, VERSION_WITH_SEGMENT_LIST, feature)?;
+        require_agents_support_record_version(
+            ctx.records.kv()?,
+            VERSION_WITH_SEGMENT_LIST,
+            feature,
+        )?;
     }
     for warning in lists.lint_warnings() {
         ctx.warn_once(warning);
@@ -34,7 +38,8 @@ pub fn validate_access_lists(
     }
 
     lists.check_enforceable_on_link(link, network)?;
-    let narrowing = network.and_then(|(_, spec)| spec.narrowed_list_warning(lists));
+    let narrowing =
+        network.and_then(|(_, spec)| spec.warning_if_network_narrows_outbound_list(lists));
     for warning in lists.lint_warnings().into_iter().chain(narrowing) {
         ctx.warn_once(warning);
     }
@@ -43,13 +48,13 @@ pub fn validate_access_lists(
 
 /// Rejects a change of a tenant's VLAN after which a container's own list, on any host, would not
 /// hold.
-pub(crate) fn reject_change_voiding_own_lists(
+pub(crate) fn reject_change_breaking_container_acls(
     ctx: &Context,
     name: &NetworkName,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
-    if !old.is_tenant_segment() || !new.is_tenant_segment() || old == new {
+    if !old.is_tenant_layer2_network() || !new.is_tenant_layer2_network() || old == new {
         return Ok(());
     }
 

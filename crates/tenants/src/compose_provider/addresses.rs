@@ -13,7 +13,7 @@ use netpipe_registry::{Registry, pool};
 use netpipe_spec::{DeclaredNetworkResources, IpReservationSpec, NetworkName, NetworkSpec};
 
 /// Returns the service's `address` options, with each `auto` replaced by the address that it has reserved, if any.
-pub fn resolve_auto_addresses(
+pub fn replace_auto_with_reserved_ips(
     ctx: &Context,
     record: &ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
@@ -23,7 +23,7 @@ pub fn resolve_auto_addresses(
         return Ok(requests);
     };
 
-    let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
+    let mut reservations = ctx.registry()?.list_compose_reserved_addresses(record, name)?;
     reservations.retain(|(ip, _)| requests.iter().all(|fixed| fixed.ip != Some(*ip)));
     for request in requests.iter_mut().filter(|request| request.ip.is_none()) {
         let position = reservations.iter().position(|(_, label)| *label == request.label);
@@ -39,28 +39,28 @@ pub fn list_reserved_addresses(
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
-    let reservations = ctx.registry()?.compose_reservations(record, &claim.name)?;
+    let reservations = ctx.registry()?.list_compose_reserved_addresses(record, &claim.name)?;
     let to_address = |(ip, _)| NetworkScopedIp::new(&claim.name, ip);
     Ok(reservations.into_iter().map(to_address).collect())
 }
 
 /// Frees the service's reservations that would keep its network from getting `spec`.
-pub fn free_addresses_outside_spec(
+pub fn free_reserved_ips_invalid_in_new_spec(
     ctx: &Context,
     record: &ComposeServiceRecord,
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    for (ip, _) in registry.compose_reservations(record, name)? {
-        if !allows_reservation(spec, ip) {
+    for (ip, _) in registry.list_compose_reserved_addresses(record, name)? {
+        if !is_non_gateway_ip_in_subnets(spec, ip) {
             registry.free_compose_reservation(record, name, ip)?;
         }
     }
     Ok(())
 }
 
-pub fn allows_reservation(spec: &NetworkSpec, ip: IpAddr) -> bool {
+pub fn is_non_gateway_ip_in_subnets(spec: &NetworkSpec, ip: IpAddr) -> bool {
     !spec.gateways.contains(&ip) && spec.subnets.iter().any(|subnet| subnet.contains(ip))
 }
 
@@ -76,7 +76,7 @@ pub fn commit_record_and_addresses(
         ctx.interrupt.fail_if_interrupted()?;
         let stored = super::find_service_record(ctx, &record.project, &record.service)?;
         let changes = plan_reservations(ctx, record, declared)?;
-        let is_committed = ctx.registry()?.commit_compose_record(
+        let is_committed = ctx.registry()?.commit_compose_record_with_addresses(
             stored.as_ref().unwrap_or(record),
             record,
             &changes.to_reserve,
@@ -105,8 +105,8 @@ fn plan_reservations(
         return Ok(changes);
     };
     let registry = &ctx.registry()?;
-    let mut unmatched = registry.compose_reservations(record, name)?;
-    let requests = resolve_auto_addresses(ctx, record, declared)?;
+    let mut unmatched = registry.list_compose_reserved_addresses(record, name)?;
+    let requests = replace_auto_with_reserved_ips(ctx, record, declared)?;
 
     let netlink = &mut ctx.open_host_netlink()?;
     let mut taken = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, netlink)?.to_vec();
@@ -145,7 +145,7 @@ fn find_free_address(
     spec: &NetworkSpec,
     excluded_ips: &[IpAddr],
 ) -> Result<IpAddr> {
-    let mut other_spaces = registry.network_address_spaces(name)?;
+    let mut other_spaces = registry.address_spaces_on_segment_of_network(name)?;
     other_spaces.retain(|space| space != name);
     let pool = pool::AddressPool {
         sibling_spaces: &other_spaces,
@@ -153,7 +153,7 @@ fn find_free_address(
     };
 
     let lost_races = 0;
-    let free = pool.find_free_addresses(registry, lost_races)?;
+    let free = pool.choose_one_free_ip_per_subnet(registry, lost_races)?;
     let no_free_address = || Error::conflict(format!("network `{name}` has no free address"));
     free.first().map(IpNetwork::ip).ok_or_else(no_free_address)
 }

@@ -14,7 +14,7 @@ use netpipe_registry::record::PERMANENT_BRIDGE_OWNER_MARK;
 use netpipe_spec::{DeclaredNetworkResources, ProviderBridge};
 
 /// Adds the declared objects to `record`, which must claim no others, and saves it.
-pub fn claim_declared_objects(
+pub fn save_claims_on_declared_resources(
     ctx: &Context,
     record: &mut ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
@@ -56,13 +56,13 @@ fn build_bridge_claim(
 ) -> Result<BridgeClaim> {
     let name = &declared.link.name;
     let is_creator = match old_claim {
-        Some(claim) => is_bridge_creator(ctx, claim)?,
+        Some(claim) => did_service_create_bridge(ctx, claim)?,
         None => false,
     };
     // If somebody else's bridge stayed missing after a reboot, the service would count as its creator.
     if !is_creator {
         bridge::repair::recreate_if_missing(ctx, name)?;
-        ownership::admit_bridge(ctx, name)?;
+        ownership::save_bridge_owner_or_reject_awaited(ctx, name)?;
     }
 
     let exists = links::find(&mut ctx.open_host_netlink()?, name)?.is_some();
@@ -84,7 +84,7 @@ fn build_bridge_claim(
 }
 
 /// Notes in `record` what identifies the declared objects, now that they exist.
-pub fn identify_objects(
+pub fn fill_claims_with_resource_identity(
     ctx: &Context,
     record: &mut ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
@@ -103,7 +103,7 @@ pub fn identify_objects(
 
 /// Lists a service's objects in the order of their removal, each with whether the service has created it.
 /// It has not created one that somebody has put in the place of its own.
-pub fn list_claimed_objects(
+pub fn list_claims_in_removal_order(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<(SharedObjectName, bool)>> {
@@ -123,12 +123,13 @@ fn is_replaced(
 
     let registry = ctx.registry()?;
     Ok(match (object, &record.bridge, &record.network, &record.tunnel) {
-        (Bridge(_), Some(claim), _, _) => !is_bridge_creator(ctx, claim)?,
+        (Bridge(_), Some(claim), _, _) => !did_service_create_bridge(ctx, claim)?,
         // An unfinished edit explains other settings, and so does an engine that has added its gateway.
         _ if record.edit.is_some() => false,
         (Network(name), _, Some(claim), _) => {
             registry.network_record(name)?.is_some_and(|network| {
-                network.spec.without_guards() != claim.spec.without_guards()
+                network.spec.without_security_guard_options()
+                    != claim.spec.without_security_guard_options()
                     && network.engine_exclusions.is_empty()
             })
         }
@@ -147,7 +148,7 @@ fn is_replaced(
     })
 }
 
-fn is_bridge_creator(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
+fn did_service_create_bridge(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
     if !claim.created {
         return Ok(false);
     }
@@ -162,7 +163,7 @@ fn is_bridge_creator(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
 }
 
 /// Returns whether services may add addresses and ports to the bridge, because it goes with the last of them.
-pub fn is_bridge_of_services(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
+pub fn is_bridge_deleted_with_last_service(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
     let record = bridge_record::find(ctx, &claim.name)?.filter(|record| !record.sharing.permanent);
     let config = record.and_then(|record| record.config);
     Ok(claim.created || config.is_some_and(|config| config.compose))

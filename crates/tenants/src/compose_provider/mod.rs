@@ -106,5 +106,5 @@ pub fn delete_stopped_service_leftovers(
     if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
-    Ok(release::take_down(ctx, record)?.still_in_use.is_empty())
+    Ok(release::release_all_resources_of_service(ctx, record)?.still_in_use.is_empty())
 }

@@ -27,7 +27,10 @@ pub struct ComposeReleaseOutcome {
 
 /// Releases everything that a service has, and deletes its record unless an object is still in use. No
 /// signal interrupts this.
-pub fn take_down(ctx: &Context, mut record: ComposeServiceRecord) -> Result<ComposeReleaseOutcome> {
+pub fn release_all_resources_of_service(
+    ctx: &Context,
+    mut record: ComposeServiceRecord,
+) -> Result<ComposeReleaseOutcome> {
     let ctx = &ctx.to_uninterruptible();
     if !record.leaving {
         record.leaving = true;
@@ -36,7 +39,7 @@ pub fn take_down(ctx: &Context, mut record: ComposeServiceRecord) -> Result<Comp
     }
 
     let mut remaining = record.clone();
-    let outcome = release_objects(ctx, &mut remaining, |_| true)?;
+    let outcome = release_selected_service_resources(ctx, &mut remaining, |_| true)?;
     if outcome.still_in_use.is_empty() {
         ctx.registry()?.delete_record(&record)?;
         fault_injection::inject_if_due("the commit")?;
@@ -48,12 +51,12 @@ pub fn take_down(ctx: &Context, mut record: ComposeServiceRecord) -> Result<Comp
 
 /// Releases the objects for which `is_dropped` holds, and takes them out of `record`, except those that
 /// are still in use. The caller saves the record.
-pub fn release_objects(
+pub fn release_selected_service_resources(
     ctx: &Context,
     record: &mut ComposeServiceRecord,
     is_dropped: impl Fn(&SharedObjectName) -> bool,
 ) -> Result<ComposeReleaseOutcome> {
-    let mut objects = claims::list_claimed_objects(ctx, record)?;
+    let mut objects = claims::list_claims_in_removal_order(ctx, record)?;
     objects.retain(|(object, _)| is_dropped(object));
 
     let mut outcome = ComposeReleaseOutcome::default();
@@ -64,7 +67,7 @@ pub fn release_objects(
     }
 
     for (object, is_creator) in objects {
-        match release_object(ctx, record, &object, is_creator) {
+        match release_claim_and_delete_if_unused(ctx, record, &object, is_creator) {
             Ok(true) => outcome.removed.push(object.to_string()),
             Ok(false) => {}
             Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -84,13 +87,13 @@ pub fn release_objects(
 }
 
 /// Lists the objects that go when the service releases them, in that order.
-pub fn list_objects_to_remove(
+pub fn list_resources_deleted_on_release(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<SharedObjectName>> {
     let mut usage_reader = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
-    for (object, is_creator) in claims::list_claimed_objects(ctx, record)? {
+    for (object, is_creator) in claims::list_claims_in_removal_order(ctx, record)? {
         let usage = usage_reader.read_usage(&object)?;
         if usage.is_removed_when_released_by(&record.into(), is_creator) {
             objects.push(object);
@@ -100,7 +103,7 @@ pub fn list_objects_to_remove(
 }
 
 /// Returns whether the release has removed the object, and a conflict if the object is still in use.
-fn release_object(
+fn release_claim_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     object: &SharedObjectName,
@@ -116,7 +119,7 @@ fn release_object(
                 && was_up
                 && read_usage()?.is_removed_when_released_by(&user, is_creator)
             {
-                reject_tunnel_of_used_bridge(ctx, name)?;
+                refuse_tunnel_removal_if_bridge_used(ctx, name)?;
             }
         }
         SharedObjectName::Bridge(_) => {
@@ -128,7 +131,7 @@ fn release_object(
             }
         }
         SharedObjectName::Network(_) => {
-            if let Some(reason) = describe_guard_of_others(ctx, record)?
+            if let Some(reason) = explain_if_others_restricted_network(ctx, record)?
                 && read_usage()?.is_removed_when_released_by(&user, is_creator)
             {
                 return Err(Error::conflict(reason));
@@ -140,7 +143,7 @@ fn release_object(
 
 /// Says why the service's network must stay, if somebody else has guarded it. The next `up` would create
 /// it again without the guard.
-pub fn describe_guard_of_others(
+pub fn explain_if_others_restricted_network(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Option<String>> {
@@ -153,11 +156,17 @@ pub fn describe_guard_of_others(
     };
 
     let is_of_others = |guard: &Guard| match network.guard_setters.get(*guard) {
-        _ if *guard == Guard::Exit || network.spec.allows_everything(*guard) => false,
+        _ if *guard == Guard::Exit || network.spec.is_guard_an_allow_any_access_list(*guard) => {
+            false
+        }
         Some(setter) => *setter != GuardSetter::ComposeProvider,
-        None => !spec.has_same_guard(*guard, &network.spec),
+        None => !spec.has_same_value_for_guard_option(*guard, &network.spec),
     };
-    let mut guard = network.spec.list_guards().find(is_of_others).map(|guard| guard.to_string());
+    let mut guard = network
+        .spec
+        .list_security_guards_that_are_set()
+        .find(is_of_others)
+        .map(|guard| guard.to_string());
 
     // A provider sets neither an exit nor a limit, and both go with the tenant's last network.
     let has_limit = network.rate.is_some() || network.max_connections.is_some();
@@ -176,13 +185,15 @@ pub fn describe_guard_of_others(
     }))
 }
 
-fn reject_tunnel_of_used_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+fn refuse_tunnel_removal_if_bridge_used(ctx: &Context, name: &IfName) -> Result<()> {
     let bridge = ctx.registry()?.tunnel(name)?.and_then(|tunnel| tunnel.bridge);
     match bridge {
-        Some(bridge) if ctx.is_link_used(&bridge)? => Err(Error::conflict(format!(
-            "tunnel `{name}`, because attachments use its bridge `{bridge}`; to remove it now: {}",
-            command!("netpipe tunnel del", name)
-        ))),
+        Some(bridge) if ctx.is_link_used_by_any_attachment(&bridge)? => {
+            Err(Error::conflict(format!(
+                "tunnel `{name}`, because attachments use its bridge `{bridge}`; to remove it now: {}",
+                command!("netpipe tunnel del", name)
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -195,7 +206,7 @@ fn release_reserved_addresses(
     outcome: &mut ComposeReleaseOutcome,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    for (ip, _) in registry.compose_reservations(record, network)? {
+    for (ip, _) in registry.list_compose_reserved_addresses(record, network)? {
         let Some(freed) = registry.free_compose_reservation(record, network, ip)? else {
             continue;
         };
@@ -225,7 +236,7 @@ fn remove_unshared_bridge_addresses(
     let Some(observed) = find_claimed_bridge(ctx, claim)? else {
         return Ok(());
     };
-    if !claims::is_bridge_of_services(ctx, claim)? {
+    if !claims::is_bridge_deleted_with_last_service(ctx, claim)? {
         return Ok(());
     }
 
@@ -240,7 +251,8 @@ fn remove_unshared_bridge_addresses(
     addresses.dedup();
     addresses.retain(|ip| {
         let option = format!("bridge-address={ip}");
-        record.has_option(&option) && !others.iter().any(|other| other.has_option(&option))
+        record.has_recorded_or_pending_option(&option)
+            && !others.iter().any(|other| other.has_recorded_or_pending_option(&option))
     });
     bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &addresses)
 }

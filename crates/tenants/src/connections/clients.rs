@@ -57,12 +57,12 @@ pub(super) fn count_connections_blocking_host_drain(
     let mut counts = Vec::new();
     visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
         let tracked_backend = tracked.iter().find(|backend| backend.owner == record.owner);
-        let open = count_awaited_connections(&connections, tracked_backend);
+        let open = count_connections_drain_waits_for(&connections, tracked_backend);
         if open > 0 {
             counts.push(BackendConnectionCounts {
                 owner: record.owner.clone(),
                 open,
-                clients: count_connections_of_first_clients(&connections),
+                clients: count_connections_per_client_capped(&connections),
             });
         }
         Ok(())
@@ -72,7 +72,7 @@ pub(super) fn count_connections_blocking_host_drain(
 
 /// Returns how many connections of one container the drain waits for: all but the idle ones of
 /// proxies. `tracked` is conntrack's count, if the container is a backend.
-fn count_awaited_connections(
+fn count_connections_drain_waits_for(
     connections: &[ClientConnection],
     tracked: Option<&BackendConnectionCounts>,
 ) -> usize {
@@ -129,7 +129,7 @@ impl ClientConnection {
 }
 
 fn open_attachment_netns(ctx: &Context, record: &AttachmentRecord, boot_id: &str) -> Option<Netns> {
-    let path = ctx.find_netns_path(record.netns_cookie)?;
+    let path = ctx.find_netns_path_by_cookie(record.netns_cookie)?;
     let netns = Netns::open(&path).ok()?;
     let cookie = netns.cookie().ok()?;
     record.is_in_netns(boot_id, cookie).then_some(netns)
@@ -142,7 +142,7 @@ fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
     mut visit: impl FnMut(&AttachmentRecord, Option<&Netns>, Vec<ClientConnection>) -> Result<()>,
 ) -> Result<()> {
-    let mut proxies = ctx.registry()?.attachments_with_listing()?;
+    let mut proxies = ctx.registry()?.list_discovery_attachments_of_all_hosts()?;
     proxies.retain(uses_discovery);
 
     for record in ctx.registry()?.health_tracked_attachments()? {
@@ -190,7 +190,7 @@ fn select_drain_relevant_connections(
     connections
 }
 
-fn count_connections_of_first_clients(
+fn count_connections_per_client_capped(
     connections: &[ClientConnection],
 ) -> BTreeMap<IpAddr, ClientConnectionCounts> {
     let mut clients = BTreeMap::<IpAddr, ClientConnectionCounts>::new();

@@ -38,12 +38,15 @@ pub struct HostConnectionCountsReport {
 
 impl HostConnectionCountsReport {
     /// A `Close` query first closes the connections that delay the host's drain.
-    fn answer_query(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
+    fn close_if_asked_and_count_connections(
+        ctx: &Context,
+        query_kind: HostQueryKind,
+    ) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
         let closed = if is_drained && query_kind == HostQueryKind::Close {
             Some(
                 clients::close_connections_blocking_host_drain(ctx)
-                    .map_err(|error| format_with_hints(&error)),
+                    .map_err(|error| join_error_message_and_hints(&error)),
             )
         } else {
             None
@@ -68,7 +71,7 @@ impl HostConnectionCountsReport {
     }
 }
 
-fn format_with_hints(error: &Error) -> String {
+fn join_error_message_and_hints(error: &Error) -> String {
     let mut parts = vec![error.to_string()];
     parts.extend_from_slice(error.hints());
     parts.join("; ")
@@ -112,7 +115,7 @@ fn count_router_flows_by_server(
 /// Closes the connections that delay a drain if the query asks for that, and writes this host's
 /// report to the store for the querying hosts.
 pub fn close_if_asked_and_publish_report(ctx: &Context, query_kind: HostQueryKind) -> Result<()> {
-    let report = HostConnectionCountsReport::answer_query(ctx, query_kind)?;
+    let report = HostConnectionCountsReport::close_if_asked_and_count_connections(ctx, query_kind)?;
     ctx.records.publish_query_response(query_kind, encode(&report)?)
 }
 
@@ -127,8 +130,10 @@ pub fn ask_hosts_to_count_or_close_flows(
     let mut reports = BTreeMap::new();
     let mut others = hosts.clone();
     if others.remove(&ctx.host) {
-        reports
-            .insert(ctx.host.clone(), HostConnectionCountsReport::answer_query(ctx, query_kind)?);
+        reports.insert(
+            ctx.host.clone(),
+            HostConnectionCountsReport::close_if_asked_and_count_connections(ctx, query_kind)?,
+        );
     }
     if others.is_empty() {
         return Ok(reports);

@@ -79,7 +79,7 @@ fn write_host_drain_and_converge(
     };
 
     // Roll back, unless another command has changed the record since.
-    kv.txn(&replace_if_unchanged(&key, write.revision, write.previous_value))?;
+    kv.txn(&build_compare_and_swap_txn(&key, write.revision, write.previous_value))?;
     // Ignore a failure here: a router that rejected the change may reject the rollback too, but
     // then it still has the earlier backends.
     let _ = converge(&ctx.to_uninterruptible(), ConvergeScope::Services);
@@ -116,7 +116,7 @@ fn write_drain_record(
 
         let value = after.as_ref().map(encode).transpose()?;
         let read_revision = entry.as_ref().map_or(MISSING_KEY_REVISION, |entry| entry.mod_revision);
-        let response = kv.txn(&replace_if_unchanged(key, read_revision, value))?;
+        let response = kv.txn(&build_compare_and_swap_txn(key, read_revision, value))?;
         if response.succeeded {
             let revision = if after.is_some() { response.revision } else { MISSING_KEY_REVISION };
             let previous_value = entry.map(|entry| entry.value);
@@ -128,7 +128,7 @@ fn write_drain_record(
 
 /// Builds the transaction that sets `key` to `value`, or deletes it for `None`, provided that the
 /// key still has the modification revision `revision`.
-fn replace_if_unchanged(key: &[u8], revision: Revision, value: Option<Vec<u8>>) -> Txn {
+fn build_compare_and_swap_txn(key: &[u8], revision: Revision, value: Option<Vec<u8>>) -> Txn {
     let write = match value {
         Some(value) => Op::put(key, value),
         None => Op::delete(key),

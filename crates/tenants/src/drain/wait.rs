@@ -56,12 +56,12 @@ impl HostDrainImpactOnServices {
             let (on_host, elsewhere) =
                 service.backends.iter().partition(|backend| backend.owner.host == host);
             let backends = SplitBackends { on_host, elsewhere };
-            impact.include_service(name, &backends, &catalog, &unreachable_hosts);
+            impact.add_service_to_drain_impact(name, &backends, &catalog, &unreachable_hosts);
         }
 
         impact.awaited.clone_from(&impact.backends);
-        impact.include_discovery_listings(
-            ctx.registry()?.attachments_with_listing()?,
+        impact.add_discovery_entries_to_drain_impact(
+            ctx.registry()?.list_discovery_attachments_of_all_hosts()?,
             host,
             &catalog,
         );
@@ -70,7 +70,7 @@ impl HostDrainImpactOnServices {
 
     /// Adds the host's backends of the service `name`, and notes whether the service has replicas
     /// elsewhere. `unreachable` lists the hosts that this host cannot reach.
-    fn include_service(
+    fn add_service_to_drain_impact(
         &mut self,
         name: &ServiceId,
         backends: &SplitBackends<'_>,
@@ -103,7 +103,7 @@ impl HostDrainImpactOnServices {
 
     /// Adds the containers of `host` that discovery lists, and notes which have a replica on a host
     /// that is not drained. `records` are all hosts' attachments that have a discovery listing.
-    fn include_discovery_listings(
+    fn add_discovery_entries_to_drain_impact(
         &mut self,
         mut records: Vec<AttachmentRecord>,
         host: &str,
@@ -225,12 +225,12 @@ impl ConnectionsLeftOnDrainedHost {
         let mut sentences = Vec::new();
         for BackendConnectionCounts { owner, clients, .. } in self.0.iter().flatten() {
             for (&ip, client) in clients {
-                let client_name = match find_client(&attachments, owner, ip) {
+                let client_name = match find_client_attachment_by_ip(&attachments, owner, ip) {
                     Some(record) => describe_container(record),
                     None => ip.to_string(),
                 };
                 let open = client.open;
-                let reason = explain_open_connections(client);
+                let reason = explain_why_client_still_connected(client);
                 sentences
                     .push(format!("{open} from {client_name} to `{}`: {reason}", owner.target));
             }
@@ -241,7 +241,7 @@ impl ConnectionsLeftOnDrainedHost {
     }
 }
 
-fn find_client<'r>(
+fn find_client_attachment_by_ip<'r>(
     attachments: &'r [AttachmentRecord],
     server: &AttachmentId,
     client_ip: IpAddr,
@@ -253,7 +253,7 @@ fn find_client<'r>(
     })
 }
 
-fn explain_open_connections(client: &ClientConnectionCounts) -> &'static str {
+fn explain_why_client_still_connected(client: &ClientConnectionCounts) -> &'static str {
     if client.idle == client.open {
         "idle, and kept for reuse; shorten that client's keep-alive time"
     } else if client.uses_discovery {

@@ -41,7 +41,7 @@ impl IsolationChanges {
         };
 
         // A store that has lost records proves nothing about the containers that still run.
-        if !desired.is_needed() && ctx.records.is_store_behind()? {
+        if !desired.is_needed() && ctx.records.does_store_lack_this_hosts_writes()? {
             return Ok(Self::default());
         }
 
@@ -60,7 +60,7 @@ impl IsolationChanges {
         let has_isolated_ports =
             existing.as_ref().is_some_and(|table| table.chains.contains_key(GATEWAY_BRIDGE_CHAIN));
         let ports = if isolates_ports || has_isolated_ports {
-            plan_port_isolation(ctx, isolates_ports)?
+            plan_gwbridge_port_isolated_flags(ctx, isolates_ports)?
         } else {
             Vec::new()
         };
@@ -69,7 +69,7 @@ impl IsolationChanges {
             Some(table) if !desired.is_needed() => {
                 Some(nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no network"))
             }
-            // `prepare_gateway_bridge` makes up for the table on such a kernel.
+            // `install_gwbridge_rules_before_connect` makes up for the table on such a kernel.
             None if desired.own_bridges.is_empty() && !NftFamily::Inet.is_supported() => None,
             existing => {
                 let mut table = desired.build_nft_table(store);
@@ -78,7 +78,7 @@ impl IsolationChanges {
                 };
                 let store_elements = match (&existing, source) {
                     (Some(existing), StoreEndpointSource::Table) if is_intact(existing) => {
-                        store_guard::list_existing_elements(existing).collect()
+                        store_guard::list_existing_store_set_elements(existing).collect()
                     }
                     _ => store_guard::build_set_elements(ctx, existing.as_ref())?,
                 };
@@ -103,7 +103,7 @@ fn read_table() -> Result<Option<NftTableSnapshot>> {
 
 /// Plans to set the flag `isolated` on all ports of `docker_gwbridge`, or to clear it. A rule could
 /// see their frames only with `br_netfilter` or `nft_meta_bridge`, which a host may lack.
-fn plan_port_isolation(ctx: &Context, on: bool) -> Result<Vec<PlannedChange>> {
+fn plan_gwbridge_port_isolated_flags(ctx: &Context, on: bool) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let Some(bridge) = links::find(&mut host, &GATEWAY_BRIDGE.parse()?)? else {
         return Ok(Vec::new());
@@ -128,7 +128,7 @@ pub fn is_isolation_in_use(ctx: &Context) -> Result<bool> {
 
 /// Plans the changes that count as drift. While Docker connects a container, a new port is none,
 /// because the driver is about to isolate it.
-pub fn plan_reported_changes(ctx: &Context) -> Result<ConvergePlan> {
+pub fn plan_isolation_changes_counted_as_drift(ctx: &Context) -> Result<ConvergePlan> {
     let mut changes = IsolationChanges::plan(ctx, StoreEndpointSource::Lookup)?;
     if !changes.ports.is_empty() {
         let endpoints = ctx.registry()?.find_attachments(&[AttachmentFilter::DockerNetwork])?;
@@ -140,12 +140,12 @@ pub fn plan_reported_changes(ctx: &Context) -> Result<ConvergePlan> {
 }
 
 /// Makes the table and the ports match the records, and returns whether anything changed.
-pub fn converge_driver_bridges(ctx: &Context) -> Result<bool> {
+pub fn converge_driver_bridge_isolation(ctx: &Context) -> Result<bool> {
     converge(ctx, StoreEndpointSource::Table)
 }
 
-/// Like [`converge_driver_bridges`], but also looks up the store's endpoints again.
-pub fn repair_driver_bridges(ctx: &Context) -> Result<bool> {
+/// Like [`converge_driver_bridge_isolation`], but also looks up the store's endpoints again.
+pub fn reresolve_store_and_converge_isolation(ctx: &Context) -> Result<bool> {
     converge(ctx, StoreEndpointSource::Lookup)
 }
 
@@ -169,23 +169,23 @@ pub fn remove_unused_isolation(ctx: &Context) -> Result<bool> {
     if !matches!(read_table(), Ok(Some(_))) || DriverBridgeIsolation::read(ctx)?.is_needed() {
         return Ok(false);
     }
-    converge_driver_bridges(ctx)
+    converge_driver_bridge_isolation(ctx)
 }
 
 /// Writes the rules for a container that Docker is about to connect to `docker_gwbridge`. Returns
 /// false if it must stay off that bridge, because the kernel has no nftables to close the host with.
-pub fn prepare_gateway_bridge(ctx: &Context) -> Result<bool> {
-    converge_driver_bridges(ctx)?;
+pub fn install_gwbridge_rules_before_connect(ctx: &Context) -> Result<bool> {
+    converge_driver_bridge_isolation(ctx)?;
     Ok(matches!(read_table(), Ok(Some(_)))
         || DriverBridgeIsolation::read(ctx)?.gateway_bridge != GatewayBridgeIsolation::FromHost)
 }
 
 /// Isolates the ports that Docker has just added to `docker_gwbridge`. Reads no record if there are
 /// none.
-pub fn isolate_new_gateway_ports(ctx: &Context) -> Result<()> {
+pub fn isolate_new_docker_gwbridge_ports(ctx: &Context) -> Result<()> {
     let on = true;
-    if !plan_port_isolation(ctx, on)?.is_empty() {
-        converge_driver_bridges(ctx)?;
+    if !plan_gwbridge_port_isolated_flags(ctx, on)?.is_empty() {
+        converge_driver_bridge_isolation(ctx)?;
     }
     Ok(())
 }

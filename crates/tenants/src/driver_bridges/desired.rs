@@ -6,7 +6,8 @@ use std::path::Path;
 
 use crate::nat::store_guard;
 use crate::nft::{
-    DSTNAT_PRIORITY, FILTER_PRIORITY, base_chain, build_table, match_ifname, regular_chain, rule,
+    DSTNAT_PRIORITY, FILTER_PRIORITY, build_hooked_base_chain, build_table, build_unhooked_chain,
+    match_ifname, rule,
 };
 use crate::underlay_firewall::desired::CONFINED_SENDER_SKB_PRIORITY;
 use netpipe_base::Result;
@@ -81,16 +82,18 @@ impl DriverBridgeIsolation {
         let bridge_records = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
 
         let mut isolation = Self {
-            own_bridges: select_own_bridges(bridge_records.into_iter().flatten()),
+            own_bridges: select_driver_created_bridges_with_ip(
+                bridge_records.into_iter().flatten(),
+            ),
             gateway_bridge: GatewayBridgeIsolation::None,
         };
         if docker_networks.is_empty() && isolation.own_bridges.is_empty() {
             return Ok(isolation);
         }
 
-        let networks = registry.readable_networks()?;
+        let networks = registry.list_decodable_networks()?;
         for docker in &docker_networks {
-            let needed = choose_gateway_bridge_isolation(docker, &networks);
+            let needed = choose_docker_gwbridge_isolation(docker, &networks);
             isolation.gateway_bridge = isolation.gateway_bridge.max(needed);
             if !docker.bridge_addresses.is_empty() {
                 isolation.own_bridges.extend(docker.bridge.clone());
@@ -130,14 +133,15 @@ impl DriverBridgeIsolation {
                 rule!("published ports" => Translated, Accept),
                 rule!("no way in or out" => Drop),
             ];
-            chains.push(regular_chain(OWN_BRIDGE_CHAIN, rules));
+            chains.push(build_unhooked_chain(OWN_BRIDGE_CHAIN, rules));
         }
 
         let from_gateway_bridge = || match_ifname(Source, GATEWAY_BRIDGE);
         if self.gateway_bridge >= GatewayBridgeIsolation::FromEachOther {
             new_connections
                 .push(rule!("containers" => from_gateway_bridge(), Jump(store_chain.name)));
-            forward.extend(store_guard::build_fabric_marker_rules_for_link(&from_gateway_bridge()));
+            forward
+                .extend(store_guard::build_store_ttl_mark_rules_for_link(&from_gateway_bridge()));
 
             let to_gateway_bridge = match_ifname(Destination, GATEWAY_BRIDGE);
             forward
@@ -149,20 +153,25 @@ impl DriverBridgeIsolation {
                 rule!("answers" => Established, Accept),
                 rule!("no way in" => Drop),
             ];
-            chains.push(regular_chain(GATEWAY_BRIDGE_CHAIN, rules));
+            chains.push(build_unhooked_chain(GATEWAY_BRIDGE_CHAIN, rules));
         }
         if self.gateway_bridge == GatewayBridgeIsolation::FromHost {
             let rules = crate::nft::build_unsolicited_input_drop_rules(
                 GATEWAY_BRIDGE,
                 "the host's own services",
             );
-            chains.push(base_chain("input", NfHook::Input, FILTER_PRIORITY, rules));
+            chains.push(build_hooked_base_chain("input", NfHook::Input, FILTER_PRIORITY, rules));
             let confine = SetPriority(CONFINED_SENDER_SKB_PRIORITY);
             forward.push(rule!("the fabric's other hosts" => from_gateway_bridge(), confine));
         }
         chains.extend([
-            base_chain("connect", NfHook::Prerouting, DSTNAT_PRIORITY, new_connections),
-            base_chain("forward", NfHook::Forward, FORWARD_PRIORITY, forward),
+            build_hooked_base_chain(
+                "connect",
+                NfHook::Prerouting,
+                DSTNAT_PRIORITY,
+                new_connections,
+            ),
+            build_hooked_base_chain("forward", NfHook::Forward, FORWARD_PRIORITY, forward),
             store_chain,
         ]);
 
@@ -185,7 +194,9 @@ impl DriverBridgeIsolation {
 
 /// Selects the bridges with an address that a driver has created. netpipe has no record of a Podman
 /// network, so its bridge is recognised by its name, or else by Podman's files.
-fn select_own_bridges(records: impl Iterator<Item = BridgeRecord>) -> BTreeSet<IfName> {
+fn select_driver_created_bridges_with_ip(
+    records: impl Iterator<Item = BridgeRecord>,
+) -> BTreeSet<IfName> {
     let named_by_podman = LazyCell::new(|| {
         PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges_created_by_netpipe()
     });
@@ -203,7 +214,7 @@ fn select_own_bridges(records: impl Iterator<Item = BridgeRecord>) -> BTreeSet<I
 
 /// A VLAN or a tunnel is a customer's own segment, in which the host has no part. Any other network
 /// may reach the host, as Docker's bridge does.
-fn choose_gateway_bridge_isolation(
+fn choose_docker_gwbridge_isolation(
     docker: &DockerNetworkRecord,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> GatewayBridgeIsolation {
@@ -233,7 +244,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::GatewayBridgeIsolation::{FromEachOther, FromHost, None};
-    use super::choose_gateway_bridge_isolation;
+    use super::choose_docker_gwbridge_isolation;
 
     #[test]
     fn only_a_vlan_or_a_tunnel_closes_the_host() {
@@ -260,7 +271,7 @@ mod tests {
                 record[key] = value;
             }
             let docker = serde_json::from_value(record.clone()).unwrap();
-            let actual = choose_gateway_bridge_isolation(&docker, &networks);
+            let actual = choose_docker_gwbridge_isolation(&docker, &networks);
             assert_eq!(actual, expected, "{record}");
         }
     }

@@ -7,7 +7,8 @@ mod compare;
 mod desired;
 
 pub use compare::{
-    converge_driver_bridges, is_isolation_in_use, isolate_new_gateway_ports, plan_reported_changes,
-    prepare_gateway_bridge, remove_unused_isolation, repair_driver_bridges,
+    converge_driver_bridge_isolation, install_gwbridge_rules_before_connect, is_isolation_in_use,
+    isolate_new_docker_gwbridge_ports, plan_isolation_changes_counted_as_drift,
+    remove_unused_isolation, reresolve_store_and_converge_isolation,
 };
 pub use desired::bridge_name_for_network_id;

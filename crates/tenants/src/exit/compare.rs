@@ -53,7 +53,7 @@ pub(crate) fn plan_exit_changes(
 
     let mut routing = plan_exit_route_changes(&exits, &existing_routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
-    Ok(ExitPlan { table_changes, sysctls: list_required_sysctls(&exits), routing })
+    Ok(ExitPlan { table_changes, sysctls: list_needed_src_valid_mark_sysctls(&exits), routing })
 }
 
 fn plan_exit_table_changes(
@@ -75,7 +75,8 @@ fn plan_exit_table_changes(
     let old_elements = existing.as_ref().map_or(&no_elements, |table| &table.elements);
     let new_elements = desired.as_ref().map_or(&no_elements, |table| &table.elements);
     let changed_elements = old_elements.symmetric_difference(new_elements).cloned().collect();
-    let flow_deletion = plan_stale_flow_deletion(managed_networks, exits, &changed_elements);
+    let flow_deletion =
+        plan_conntrack_flush_for_changed_exits(managed_networks, exits, &changed_elements);
 
     // Pass no subnets whose conntrack entries the table's change should delete, because
     // `flow_deletion` deletes the stale ones.
@@ -94,7 +95,7 @@ fn plan_exit_table_changes(
 /// Returns the sysctl `src_valid_mark` for each link through which a tenant's IPv4 traffic must
 /// leave. Without it, `rp_filter` would ignore the fwmark and look up the reverse path in the main
 /// table.
-fn list_required_sysctls(exits: &[ResolvedExit]) -> BTreeMap<String, IfName> {
+fn list_needed_src_valid_mark_sysctls(exits: &[ResolvedExit]) -> BTreeMap<String, IfName> {
     let mut sysctls = BTreeMap::new();
     for exit in exits.iter().filter(|exit| exit.address.is_ipv4()) {
         if let Some(egress) = exit.required_egress_link() {
@@ -129,7 +130,7 @@ pub(crate) fn read_host_routing_state(
     // An exit names either a link or addresses, so collect the links of both kinds, and the host's
     // own default links.
     let default_links =
-        [IpFamily::V4, IpFamily::V6].map(|family| look_up_default_link(&mut host, family));
+        [IpFamily::V4, IpFamily::V6].map(|family| look_up_default_route_ifindex(&mut host, family));
     let addresses = links::list_non_tenant_addresses(&mut host)?;
     let mut exit_links = find_links_named_by_exits(&mut host, managed_networks)?;
     exit_links.extend(find_links_with_exit_address(&mut host, managed_networks, &addresses)?);
@@ -138,7 +139,7 @@ pub(crate) fn read_host_routing_state(
     Ok((state, exit_routes))
 }
 
-fn look_up_default_link(host: &mut NetlinkSocket, family: IpFamily) -> Option<u32> {
+fn look_up_default_route_ifindex(host: &mut NetlinkSocket, family: IpFamily) -> Option<u32> {
     let destination = sample_external_address(family == IpFamily::V6);
     let route = route_get::lookup_route_to_ip(host, destination, None).ok()?;
     Some(route.link)
@@ -199,7 +200,7 @@ fn routing_step_to_planned_change(
 ///
 /// Those connections would keep their old source address, so the exit table would drop a UDP flow
 /// for as long as its client keeps sending.
-fn plan_stale_flow_deletion(
+fn plan_conntrack_flush_for_changed_exits(
     managed_networks: &ManagedNetworks,
     exits: &[ResolvedExit],
     changed: &BTreeSet<SetElement>,

@@ -137,7 +137,11 @@ fn describe_egress_path(exit: &ResolvedExit) -> Option<String> {
 }
 
 /// Returns false if `exit` cannot carry packets to `server`.
-fn exit_may_reach(state: &HostRoutingState, exit: &ResolvedExit, server: &SocketAddr) -> bool {
+fn may_egress_path_reach_server(
+    state: &HostRoutingState,
+    exit: &ResolvedExit,
+    server: &SocketAddr,
+) -> bool {
     if exit.egress_path.is_err() || exit.address.is_ipv6() != server.is_ipv6() {
         return false;
     }
@@ -163,7 +167,8 @@ fn detect_unreachable_dns_servers(
     servers: &[SocketAddr],
 ) -> Option<ExitFault> {
     let tenant = &exits.iter().find(|exit| exit.egress_path.is_ok())?.tenant;
-    let is_reachable = |server| exits.iter().any(|exit| exit_may_reach(state, exit, server));
+    let is_reachable =
+        |server| exits.iter().any(|exit| may_egress_path_reach_server(state, exit, server));
     if servers.iter().any(is_reachable) {
         return None;
     }

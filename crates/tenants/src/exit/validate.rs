@@ -47,28 +47,34 @@ pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector
         return Err(Error::usage(message)
             .with_hint("specify a link that leads to external networks, such as wg0"));
     }
-    if ctx.fabric_overlay().is_some() || ctx.records.has_other_hosts_records() {
+    if ctx.local_fabric_overlay_config().is_some()
+        || ctx.records.is_store_assumed_to_have_all_hosts()
+    {
         return Ok(());
     }
 
     let mut host = ctx.open_host_netlink()?;
     let mut usable_addresses = links::list_non_tenant_addresses(&mut host)?;
-    usable_addresses.retain(is_usable_as_exit);
+    usable_addresses.retain(is_usable_as_egress_source_ip);
 
     match exit {
-        TenantExitSelector::Link(name) => require_link(&mut host, name, &usable_addresses),
-        TenantExitSelector::Addresses(exit_ips) => require_addresses(exit_ips, &usable_addresses),
+        TenantExitSelector::Link(name) => {
+            require_exit_interface_exists(&mut host, name, &usable_addresses)
+        }
+        TenantExitSelector::Addresses(exit_ips) => {
+            require_host_has_exit_ips(exit_ips, &usable_addresses)
+        }
     }
 }
 
-fn is_usable_as_exit(address: &InterfaceAddress) -> bool {
+fn is_usable_as_egress_source_ip(address: &InterfaceAddress) -> bool {
     let ip = address.ip.ip();
     !address.link_scope
         && !ip.is_loopback()
         && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
 }
 
-fn require_link(
+fn require_exit_interface_exists(
     host: &mut NetlinkSocket,
     name: &IfName,
     usable_addresses: &[InterfaceAddress],
@@ -84,10 +90,13 @@ fn require_link(
         .map(|link| escape_and_truncate(&link.name))
         .collect();
     let message = format!("this host has no link `{name}`");
-    Err(missing_exit_error(&message, "links", &candidates))
+    Err(exit_link_or_ip_not_found_error(&message, "links", &candidates))
 }
 
-fn require_addresses(exit_ips: &[IpAddr], usable_addresses: &[InterfaceAddress]) -> Result<()> {
+fn require_host_has_exit_ips(
+    exit_ips: &[IpAddr],
+    usable_addresses: &[InterfaceAddress],
+) -> Result<()> {
     let host_ips = Vec::from_iter(usable_addresses.iter().map(|address| address.ip.ip()));
     let Some(ip) = exit_ips.iter().find(|ip| !host_ips.contains(ip)) else {
         return Ok(());
@@ -99,7 +108,7 @@ fn require_addresses(exit_ips: &[IpAddr], usable_addresses: &[InterfaceAddress])
         .map(ToString::to_string)
         .collect();
     let message = format!("this host has no address {ip}");
-    Err(missing_exit_error(&message, "addresses", &candidates))
+    Err(exit_link_or_ip_not_found_error(&message, "addresses", &candidates))
 }
 
 fn find_exit_in_networks<'a>(
@@ -113,7 +122,7 @@ fn find_exit_in_networks<'a>(
 }
 
 pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExitSelector>> {
-    let (_, networks) = ctx.registry()?.networks_with_revision()?;
+    let (_, networks) = ctx.registry()?.list_networks_with_store_revision()?;
     Ok(find_exit_in_networks(&networks, Some(tenant)).cloned())
 }
 
@@ -147,7 +156,11 @@ fn is_tenant_link_name(name: &str) -> bool {
 }
 
 /// Returns the error for an exit that this host lacks. `kind` is the plural noun for `candidates`.
-fn missing_exit_error(message: &str, kind: &str, candidates: &BTreeSet<String>) -> Error {
+fn exit_link_or_ip_not_found_error(
+    message: &str,
+    kind: &str,
+    candidates: &BTreeSet<String>,
+) -> Error {
     let hint = match join_with_commas(candidates.iter().take(MAX_CANDIDATES_IN_HINT)) {
         list if list.is_empty() => "add it to the host first".into(),
         list => format!("add it to the host first, or choose one of these {kind}: {list}"),
@@ -157,7 +170,7 @@ fn missing_exit_error(message: &str, kind: &str, candidates: &BTreeSet<String>) 
 
 /// Copies the tenant's exit into `spec` if the network is joining the tenant and has no exit.
 /// Returns the records of the tenant's other networks whose exit differs from the resulting `spec`.
-pub(crate) fn inherit_exit_find_stale_networks(
+pub(crate) fn inherit_exit_and_list_outdated_networks(
     name: &NetworkName,
     spec: &mut NetworkSpec,
     before: Option<&NetworkRecord>,

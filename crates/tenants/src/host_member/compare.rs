@@ -34,7 +34,7 @@ pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
 /// Updates the nftables table and the routes that the host needs for its own attachments to
 /// tenants' networks, and returns whether anything changed. Takes the routes lock only if there is
 /// something to change.
-pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
+pub(crate) fn converge_host_filter_and_tenant_routes(ctx: &Context) -> Result<bool> {
     if plan_host_filter_and_route_changes(ctx)?.is_empty() {
         return Ok(false);
     }
@@ -46,7 +46,7 @@ pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
 /// Plans the host's nftables table, and then its routes into tenants' networks. The table is kept
 /// as long as the host has any link into a tenant's network, even a link without a record.
 pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
-    let mut members = list_host_attachments(ctx)?;
+    let mut members = list_attachments_of_host_itself(ctx)?;
     members.retain(|member| !member.detaching);
     let with_elements = true;
     let read_result = nft_diff::read_table(TABLE_NAME, with_elements);
@@ -119,7 +119,7 @@ fn plan_filter_table_change(
     Ok(nft_diff::plan_table_change(&RouterStepNetns::Host, existing, desired, translated_subnets))
 }
 
-pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+pub fn list_attachments_of_host_itself(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     Ok(ctx.registry()?.attachment_list_of_target(&Target::Host)?.records)
 }
 
@@ -135,9 +135,12 @@ pub fn list_destinations_used_by_host(
 
     // Take the addresses of the host's other attachments from their records, because their links
     // may be missing at the moment.
-    for other in list_host_attachments(ctx)?.iter().filter(|record| record.owner != member.owner) {
-        let describe =
-            |ip: &IpNetwork| (*ip, format!("its address {ip} in `{}`", other.link_label()));
+    for other in
+        list_attachments_of_host_itself(ctx)?.iter().filter(|record| record.owner != member.owner)
+    {
+        let describe = |ip: &IpNetwork| {
+            (*ip, format!("its address {ip} in `{}`", other.link_name_for_display()))
+        };
         destinations.extend(other.addresses.iter().map(describe));
     }
 
@@ -165,7 +168,7 @@ pub fn list_destinations_used_by_host(
     destinations.extend(servers.map(|ip| (ip.into(), format!("its DNS server {ip}"))));
 
     // In a fabric, the other hosts must stay reachable.
-    if ctx.fabric_overlay().is_some() {
+    if ctx.local_fabric_overlay_config().is_some() {
         let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
         for (name, (_, vtep)) in records_by_name {
             let description =
@@ -189,7 +192,7 @@ pub fn plan_host_gateway_dnat_changes(
     ctx: &Context,
     changed_records: &[&AttachmentRecord],
 ) -> Result<ConvergePlan> {
-    let members = list_host_attachments(ctx)?;
+    let members = list_attachments_of_host_itself(ctx)?;
     let managed_networks = lookup::read_managed_networks(ctx)?;
 
     let is_check = false;
@@ -244,8 +247,9 @@ fn plan_host_routes_to_tenant_subnets(
     // Listing what the host uses takes several queries, so skip it if there is no route to check.
     if !desired_routes.is_empty() {
         let used_destinations = list_destinations_used_by_host(ctx, member)?;
-        desired_routes
-            .retain(|route| is_subnet_free(route.to, planned_subnets, &used_destinations));
+        desired_routes.retain(|route| {
+            subnet_overlaps_no_used_or_planned(route.to, planned_subnets, &used_destinations)
+        });
         planned_subnets.extend(desired_routes.iter().map(|route| route.to));
     }
 
@@ -262,7 +266,7 @@ fn has_recorded_addresses_and_routes(
         && member.routes.iter().all(|recorded| has_route(recorded.destination))
 }
 
-fn is_subnet_free(
+fn subnet_overlaps_no_used_or_planned(
     subnet: IpNetwork,
     planned: &[IpNetwork],
     used: &[SubnetHostRoutesElsewhere],
@@ -277,15 +281,16 @@ fn plan_route_differences(
     desired: &[StaticRoute<u32>],
 ) -> Vec<PlannedChange> {
     let host = RouterStepNetns::Host;
-    let to_object =
-        |route: &StaticRoute<u32>| NetnsConfigObject::Route(route.with_link(Some(link.clone())));
+    let to_object = |route: &StaticRoute<u32>| {
+        NetnsConfigObject::Route(route.with_output_link_identifier(Some(link.clone())))
+    };
 
     let mut changes = Vec::new();
     for surplus in existing.iter().filter(|route| !desired.contains(route)) {
-        changes.push(PlannedChange::for_extra_object(&host, &to_object(surplus)));
+        changes.push(PlannedChange::change_deleting_extra_netns_object(&host, &to_object(surplus)));
     }
     for missing in desired.iter().filter(|route| !existing.contains(route)) {
-        changes.push(PlannedChange::for_missing_object(&host, &to_object(missing)));
+        changes.push(PlannedChange::change_adding_missing_netns_object(&host, &to_object(missing)));
     }
     changes
 }

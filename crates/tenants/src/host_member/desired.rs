@@ -7,7 +7,9 @@
 use ipnetwork::IpNetwork;
 
 use crate::managed_network::ManagedNetworks;
-use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_ifname, match_not_ifname, rule};
+use crate::nft::{
+    FILTER_PRIORITY, build_hooked_base_chain, build_table, match_ifname, match_not_ifname, rule,
+};
 use netpipe_plan::router::allocation;
 use netpipe_plan::router::names::HOST_MEMBER_IFNAME_PATTERN;
 use netpipe_registry::record::AttachmentRecord;
@@ -43,8 +45,8 @@ pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> 
     }
 
     let chains = vec![
-        base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
-        base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward.into()),
+        build_hooked_base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
+        build_hooked_base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward.into()),
     ];
     build_table(TABLE_NAME, store, chains)
 }

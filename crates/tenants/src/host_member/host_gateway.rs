@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use crate::change_plan::PlannedChange;
 use crate::managed_network::TenantNetworksView;
 use crate::mesh::port_claims;
-use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_ifname, rule};
+use crate::nft::{DSTNAT_PRIORITY, build_hooked_base_chain, build_table, match_ifname, rule};
 use crate::ports::desired::to_l4_protocol;
 use crate::{lookup, nft_diff};
 use netpipe_base::Result;
@@ -60,7 +60,7 @@ pub(crate) fn plan_router_dnat_table_change(
 
     // Without an attachment of the host that opens a port, there is nothing to redirect, and any
     // table must go.
-    let Some(member) = find_member_with_open_ports(records, tenant.name) else {
+    let Some(member) = find_host_attachment_with_open_ports(records, tenant.name) else {
         return Ok(existing.is_some().then(|| plan_table_deletion(&netns)));
     };
 
@@ -68,7 +68,7 @@ pub(crate) fn plan_router_dnat_table_change(
     let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
     let published_ports = match &existing {
         // Take the kernel's own elements as the desired ones, so that they cannot differ.
-        Some(existing) if agent_syncs_ports => copy_published_ports(existing),
+        Some(existing) if agent_syncs_ports => published_port_elements_in_snapshot(existing),
         _ => list_published_ports_exempt_from_dnat(ctx, member)?,
     };
     desired.elements.extend(published_ports);
@@ -77,7 +77,7 @@ pub(crate) fn plan_router_dnat_table_change(
     Ok(nft_diff::plan_table_change(&netns, existing, desired, translated_subnets))
 }
 
-fn find_member_with_open_ports<'r>(
+fn find_host_attachment_with_open_ports<'r>(
     records: &'r [AttachmentRecord],
     tenant: &TenantName,
 ) -> Option<&'r AttachmentRecord> {
@@ -96,14 +96,14 @@ fn plan_table_deletion(netns: &RouterStepNetns) -> PlannedChange {
     PlannedChange::from_step(description, netns, step)
 }
 
-fn copy_published_ports(table: &NftTableSnapshot) -> Vec<SetElement> {
+fn published_port_elements_in_snapshot(table: &NftTableSnapshot) -> Vec<SetElement> {
     let elements = table.elements.iter();
     elements.filter(|element| element.set == PUBLISHED_PORTS_SET).cloned().collect()
 }
 
 /// Returns the address of the host's attachment if the tenant's router currently redirects TCP
 /// connections for `destination` to it.
-pub fn find_dnat_destination(
+pub fn find_host_ip_if_router_redirects(
     ctx: &Context,
     member: &AttachmentRecord,
     destination: SocketAddr,
@@ -230,12 +230,17 @@ fn build_host_gateway_dnat_table(
     tenant: TenantNetworksView<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
-    let chain = base_chain("host", NfHook::Prerouting, DSTNAT_PRIORITY, build_dnat_rules(member));
+    let chain = build_hooked_base_chain(
+        "host",
+        NfHook::Prerouting,
+        DSTNAT_PRIORITY,
+        build_dnat_rules(member),
+    );
     let mut table = build_table(TABLE_NAME, ctx.store_id()?, vec![chain]);
     let port_key = [NftDataType::Protocol, NftDataType::Port];
     table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
 
-    let redirected_ips = list_redirected_ips(ctx, tenant)?;
+    let redirected_ips = list_gateway_ips_redirected_to_host(ctx, tenant)?;
     // Map each redirected address to the host's address of the same family, if the host has one.
     for family in IpFamily::ALL {
         let map = redirect_map_name(family);
@@ -257,7 +262,10 @@ fn build_host_gateway_dnat_table(
 }
 
 /// Returns the tenant's gateways, and Docker's `host-gateway` addresses outside its subnets.
-fn list_redirected_ips(ctx: &Context, tenant: TenantNetworksView<'_>) -> Result<Vec<IpAddr>> {
+fn list_gateway_ips_redirected_to_host(
+    ctx: &Context,
+    tenant: TenantNetworksView<'_>,
+) -> Result<Vec<IpAddr>> {
     let mut ips = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
         ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));

@@ -38,7 +38,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         Some(handle) => handle.read_snapshot()?,
         None => RouterNetlinkDump::default(),
     };
-    let Some(overlay) = ctx.fabric_overlay() else {
+    let Some(overlay) = ctx.local_fabric_overlay_config() else {
         return plan_hub_netns_and_tunnel_removal(ctx, name, &hub_state);
     };
 
@@ -49,7 +49,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     // Create the namespace before the host's nftables table, because cleanup looks for the table
     // only if the namespace exists. Create the table before the tunnels, because it protects their
     // ports.
-    let mut changes = plan_former_transport_removal(ctx, &overlay, &name, &mut hub_state)?;
+    let mut changes = plan_removal_of_old_transport_tunnels(ctx, &overlay, &name, &mut hub_state)?;
     if netns.is_none() {
         changes.push(netns_diff::plan_empty_netns_creation(&name));
     }
@@ -65,7 +65,8 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         changes.extend(plan_extra_tunnel_deletion(&name, &hub_state, &desired.tunnels));
     }
 
-    let contents = plan_hub_contents(ctx, &overlay, &mesh_snapshot, &desired, netns, &hub_state)?;
+    let contents =
+        plan_config_inside_hub_netns(ctx, &overlay, &mesh_snapshot, &desired, netns, &hub_state)?;
     if netns.is_some() {
         changes.extend(contents);
     } else {
@@ -78,7 +79,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
 /// Plans the deletion of the tunnels of a transport that the fabric no longer uses, and takes them
 /// out of `hub_state`. This comes before all else: the host's table stops guarding them, and if the
 /// new transport fails, no packet must go on leaving in the clear.
-fn plan_former_transport_removal(
+fn plan_removal_of_old_transport_tunnels(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
     hub: &str,
@@ -139,20 +140,20 @@ fn build_desired_hub(
     // A host is *ready* once its health records can be trusted, and stays so until its next boot.
     // So most plans need not read any attachments.
     let is_new_or_not_ready = match netns {
-        Some(netns) => is_advertising_not_ready(netns)?,
+        Some(netns) => does_hub_ttl_signal_not_ready(netns)?,
         None => true,
     };
     if is_new_or_not_ready {
         // The host is ready once no record from before its reboot still claims to be healthy.
         let is_ready = readiness::has_no_stale_pre_reboot_health(ctx)?;
-        hub.set_readiness_ttl(is_ready);
+        hub.encode_readiness_in_desired_ttl(is_ready);
     }
     Ok(hub)
 }
 
 /// Plans the sysctls, tunnels, WireGuard peers, addresses and routes inside the hub. `netns` is
 /// `None` if the hub does not exist yet.
-fn plan_hub_contents(
+fn plan_config_inside_hub_netns(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
     mesh_snapshot: &MeshSnapshot,
@@ -174,7 +175,7 @@ fn plan_hub_contents(
             mesh_snapshot,
         )?);
     }
-    changes.extend(diff.plan_remaining_changes(mesh_snapshot.is_current));
+    changes.extend(diff.plan_link_address_and_route_changes(mesh_snapshot.is_current));
     Ok(changes)
 }
 
@@ -218,7 +219,7 @@ fn plan_hub_netns_and_tunnel_removal(
     Ok(changes.into_iter().map(PlannedChange::without_description).chain([delete_netns]).collect())
 }
 
-pub fn is_advertising_not_ready(hub: &Netns) -> Result<bool> {
+pub fn does_hub_ttl_signal_not_ready(hub: &Netns) -> Result<bool> {
     let ttl = hub.run_inside(|| sysctl::get("net/ipv4/ip_default_ttl"))?;
     Ok(ttl.and_then(|ttl| ttl.parse().ok()) == Some(DesiredHub::TTL_NOT_READY))
 }

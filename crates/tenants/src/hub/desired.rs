@@ -35,7 +35,7 @@ impl DesiredHub {
 
     /// Sets the hub's default TTL: to Linux's usual 64 if the host is ready, and otherwise to
     /// `TTL_NOT_READY`, which the sysctl needs as text.
-    pub fn set_readiness_ttl(&mut self, is_ready: bool) {
+    pub fn encode_readiness_in_desired_ttl(&mut self, is_ready: bool) {
         let ttl = if is_ready { "64" } else { "128" };
         self.items.insert(NetnsConfigObject::new_global_sysctl("ipv4/ip_default_ttl", ttl));
     }
@@ -127,10 +127,10 @@ fn add_desired_wireguard_tunnel(
         hub.items.insert(NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1"));
     }
 
-    add_routes_to_wireguard_peers(overlay, hub, hosts, &link);
+    add_desired_wireguard_peer_routes(overlay, hub, hosts, &link);
 }
 
-fn add_routes_to_wireguard_peers(
+fn add_desired_wireguard_peer_routes(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,
     hosts: &FabricHosts,

@@ -80,7 +80,8 @@ fn build_peer(
     // If the peer may need a relay, its tunnel address may be routed to the relay. So put a
     // separate probe address in the peer's allowed IPs, on which the direct path can still be
     // tested.
-    let may_be_relayed = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
+    let may_be_relayed =
+        local_vtep.is_some_and(|local_vtep| are_both_hosts_behind_nat(local_vtep, vtep));
     let direct_ip_of = |host_number| {
         if may_be_relayed {
             names::unrelayed_path_probe_ip(host_number)
@@ -92,7 +93,8 @@ fn build_peer(
     let ping_destination = direct_ip_of(node.number);
 
     // Pings decide which relay this host uses, and whether a guessed LAN address avoids the relay.
-    let ping_decides_path = is_relay || (may_be_relayed && endpoint.is_lan_guess());
+    let ping_decides_path =
+        is_relay || (may_be_relayed && endpoint.is_endpoint_guessed_lan_address());
     Some(WireguardPeer {
         settings: KernelWireguardPeer {
             key,
@@ -135,7 +137,7 @@ impl Endpoint {
         }
     }
 
-    fn is_lan_guess(self) -> bool {
+    fn is_endpoint_guessed_lan_address(self) -> bool {
         matches!(self, Self::LanGuess(_))
     }
 }
@@ -144,7 +146,7 @@ fn choose_keepalive(overlay: &LocalOverlayConfig, endpoint: Endpoint) -> u16 {
     // A host on another port than the fabric's default must send keepalives too: no firewall has
     // opened a port that the host chose itself.
     let uses_own_port = overlay.port != overlay.fabric_port;
-    if overlay.behind_nat || endpoint.is_lan_guess() || uses_own_port {
+    if overlay.behind_nat || endpoint.is_endpoint_guessed_lan_address() || uses_own_port {
         KEEPALIVE_INTERVAL_SECS
     } else {
         NO_KEEPALIVE
@@ -163,7 +165,7 @@ pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&FabricHostRecords> {
     relays
 }
 
-fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
+fn are_both_hosts_behind_nat(a: &VtepRecord, b: &VtepRecord) -> bool {
     a.behind_nat && b.behind_nat
 }
 
@@ -180,7 +182,7 @@ pub fn choose_relay_between_hosts<'h>(
     };
     let ((_, first_vtep), (_, second_vtep)) = (first, second);
     let has_direct_path = reaches(first, second) && reaches(second, first);
-    if !may_need_relay(first_vtep, second_vtep) || has_direct_path {
+    if !are_both_hosts_behind_nat(first_vtep, second_vtep) || has_direct_path {
         return None;
     }
 

@@ -41,13 +41,13 @@ pub(crate) fn plan_wireguard_change(
     let device = read_wireguard_device(netns)?;
     // If the hosts' records may be outdated, do not change or remove any peer.
     let peer_changes = if mesh_snapshot.is_current {
-        PeerChanges::for_all_differences(netns, hub, &device)?
+        PeerChanges::plan_all_peer_changes(netns, hub, &device)?
     } else {
-        PeerChanges::for_missing_peers(hub, &device)
+        PeerChanges::plan_only_missing_peer_additions(hub, &device)
     };
 
     let port = overlay.port.unwrap_or_default();
-    let description = match describe_key_problem(ctx, overlay, &device, mesh_snapshot) {
+    let description = match describe_wireguard_key_mismatch(ctx, overlay, &device, mesh_snapshot) {
         Some(problem) => problem,
         None if device.port == port && peer_changes.is_empty() => return Ok(None),
         None => "its WireGuard link has other keys or peers".into(),
@@ -71,7 +71,7 @@ struct PeerChanges {
 
 impl PeerChanges {
     /// Only adds the missing peers, which is safe even if the hosts' records are outdated.
-    fn for_missing_peers(hub: &DesiredHub, device: &WireguardDevice) -> Self {
+    fn plan_only_missing_peer_additions(hub: &DesiredHub, device: &WireguardDevice) -> Self {
         let mut kernel_keys = BTreeSet::from_iter(device.peers.keys());
         let mut changes = Self::default();
         for peer in hub.peers.values() {
@@ -82,13 +82,13 @@ impl PeerChanges {
         changes
     }
 
-    fn for_all_differences(
+    fn plan_all_peer_changes(
         netns: Option<&Netns>,
         hub: &DesiredHub,
         device: &WireguardDevice,
     ) -> Result<Self> {
         let roaming = match netns {
-            Some(netns) => find_roaming_peers(netns, hub, device)?,
+            Some(netns) => ping_to_find_roamed_peers(netns, hub, device)?,
             None => BTreeSet::new(),
         };
 
@@ -125,7 +125,7 @@ impl PeerChanges {
 
 /// Describes how the key file, the link and the store disagree about this host's key. Returns
 /// `None` if they agree.
-fn describe_key_problem(
+fn describe_wireguard_key_mismatch(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
     device: &WireguardDevice,
@@ -204,7 +204,7 @@ fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
 /// Returns the host numbers of the peers that have roamed: their endpoint in the kernel differs
 /// from the desired one, but they still answer pings. The kernel updates the endpoint when a peer
 /// sends from a new address, and that needs no repair.
-fn find_roaming_peers(
+fn ping_to_find_roamed_peers(
     netns: &Netns,
     hub: &DesiredHub,
     device: &WireguardDevice,

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::network::{self, address_with_subnet_prefix};
+use super::network::{self, ip_with_prefix_len_of_its_subnet};
 use crate::services::allocate::retry_after_reclaiming_addresses;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::address_probes::ProbeSegment;
@@ -48,12 +48,12 @@ impl<'a> ContainerAddressRequest<'a> {
         spec: &'a NetworkSpec,
         note: &'a str,
     ) -> Result<Self> {
-        Self::new_on_link(ctx, name, spec, note, None)
+        Self::new_address_request_on_link(ctx, name, spec, note, None)
     }
 
     /// Creates a request for a container whose engine network is on the host's `link`. With `None`,
     /// the link is derived from `spec`.
-    pub fn new_on_link(
+    pub fn new_address_request_on_link(
         ctx: &'a Context,
         name: &'a NetworkName,
         spec: &'a NetworkSpec,
@@ -62,11 +62,11 @@ impl<'a> ContainerAddressRequest<'a> {
     ) -> Result<Self> {
         network::cache_link_altnames(ctx, name, Some(spec))?;
         let host_link = find_host_link_on_segment(&mut ctx.open_host_netlink()?, spec, link)?;
-        let networks = ctx.registry()?.readable_networks()?;
+        let networks = ctx.registry()?.list_decodable_networks()?;
 
         // An address must be free on the segment that the network's record names, and on the
         // segment of the host's link, which may be another one.
-        let network_segment = Segment::from_network(name, Some(spec));
+        let network_segment = Segment::layer2_segment_of_network(name, Some(spec));
         let mut spaces = address::list_segment_address_spaces(
             ctx,
             &networks,
@@ -75,7 +75,7 @@ impl<'a> ContainerAddressRequest<'a> {
         )?;
         if let Some(link) = &host_link {
             // Cache the link's alternative names, under which networks may refer to it.
-            ctx.records.link_names.insert_link(link);
+            ctx.records.link_names.insert_link_altnames_into_cache(link);
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::list_segment_address_spaces(
                 ctx,
@@ -95,7 +95,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
     /// Also probes in these VLANs, any of which the container may be about to join.
     #[must_use]
-    pub fn with_vlan_segments(mut self, segments: Vec<Segment>) -> Self {
+    pub fn with_extra_vlans_to_probe(mut self, segments: Vec<Segment>) -> Self {
         for segment in segments {
             if !self.vlan_segments.contains(&segment) {
                 self.vlan_segments.push(segment);
@@ -123,10 +123,14 @@ impl<'a> ContainerAddressRequest<'a> {
         let Self { ctx, name, .. } = *self;
         let addresses: Vec<_> = ips
             .iter()
-            .map(|ip| address_with_subnet_prefix(self.spec, name, *ip))
+            .map(|ip| ip_with_prefix_len_of_its_subnet(self.spec, name, *ip))
             .collect::<Result<_>>()?;
         let mut host = ctx.open_host_netlink()?;
-        address::reclaim_check_and_queue_probes(ctx, &mut host, &self.build_conflict_query(ips))?;
+        address::reclaim_stale_ips_and_queue_probes(
+            ctx,
+            &mut host,
+            &self.build_conflict_query(ips),
+        )?;
 
         // Reserve before the slow duplicate probe, so that containers that start at the same time
         // choose other addresses.
@@ -147,7 +151,9 @@ impl<'a> ContainerAddressRequest<'a> {
 
     fn free_reservations(&self, ips: &[IpAddr]) -> Result<()> {
         for &ip in ips {
-            self.ctx.registry()?.free_reservation_with_note(self.name, ip, self.note)?;
+            self.ctx
+                .registry()?
+                .free_unused_reservation_if_note_matches(self.name, ip, self.note)?;
         }
         Ok(())
     }
@@ -161,7 +167,7 @@ impl<'a> ContainerAddressRequest<'a> {
         // Skip the search for conflicts in the store, which has already reserved the address for
         // this container.
         let query = AddressConflictQuery { address_spaces: &[], ..self.build_conflict_query(&ips) };
-        address::reclaim_check_and_queue_probes(self.ctx, &mut host, &query)?;
+        address::reclaim_stale_ips_and_queue_probes(self.ctx, &mut host, &query)?;
         self.probe_for_duplicates(&mut host, &query)
     }
 
@@ -188,7 +194,7 @@ impl<'a> ContainerAddressRequest<'a> {
         }
 
         let probe_query = AddressConflictQuery { probe_segments: &probe_segments, ..*query };
-        address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
+        address::reclaim_stale_ips_and_probe_now(self.ctx, host, &probe_query)
     }
 
     /// Reserves a free address in each subnet, avoiding the addresses in `excluded_ips` and those
@@ -201,7 +207,7 @@ impl<'a> ContainerAddressRequest<'a> {
         excluded_ips: &[IpAddr],
         other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
-        let own_segment = Segment::from_network(self.name, Some(self.spec));
+        let own_segment = Segment::layer2_segment_of_network(self.name, Some(self.spec));
         for segment in own_segment.iter().chain(&self.vlan_segments) {
             let host = &mut self.ctx.open_host_netlink()?;
             require_probe_for_auto_address(self.ctx, host, segment, self.spec)?;
@@ -209,7 +215,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
         let mut excluded_ips = excluded_ips.to_vec();
         excluded_ips.extend(self.list_host_and_gateway_ips()?);
-        let other_spaces = self.merge_other_spaces(other_spaces);
+        let other_spaces = self.list_other_address_spaces_on_segment(other_spaces);
 
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
@@ -247,7 +253,7 @@ impl<'a> ContainerAddressRequest<'a> {
     }
 
     /// Returns `spaces` and the segment's address spaces, without the network's own.
-    fn merge_other_spaces(&self, spaces: &[NetworkName]) -> Vec<NetworkName> {
+    fn list_other_address_spaces_on_segment(&self, spaces: &[NetworkName]) -> Vec<NetworkName> {
         let mut merged = [spaces, &self.spaces].concat();
         merged.retain(|space| space != self.name);
         merged.sort_unstable();
@@ -274,7 +280,7 @@ impl<'a> ContainerAddressRequest<'a> {
         // If the network is full, remove its unused services to free their addresses, and search
         // again.
         retry_after_reclaiming_addresses(ctx, self.name, &services_to_keep, || {
-            pool.find_free_addresses(&ctx.registry()?, lost_races)
+            pool.choose_one_free_ip_per_subnet(&ctx.registry()?, lost_races)
         })
     }
 }

@@ -38,14 +38,15 @@ pub fn create_or_join_network(
     };
 
     let request = declaration.to_network_request(docker.internal);
-    let user = docker.network_user_id();
+    let user = docker.id_in_network_user_list();
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let before = registry.network_record(name)?;
         let write_result = match &before {
             None => {
                 let request = with_dockers_ipv6_subnet(ctx, &request, &declaration.pools)?;
-                network::add_on_behalf_of_engine(ctx, name, request, &[&user]).map(drop)
+                network::register_network_for_container_engine(ctx, name, request, &[&user])
+                    .map(drop)
             }
             Some(before) => {
                 require_network_matches_request(name, &before.spec, &request)?;
@@ -63,7 +64,11 @@ pub fn create_or_join_network(
                 if !must_record_user {
                     return Ok(before.spec.clone());
                 }
-                registry.update_network(name, before, &with_user_added(ctx, before, &user))
+                registry.update_network(
+                    name,
+                    before,
+                    &with_user_added_and_dead_ones_pruned(ctx, before, &user),
+                )
             }
         };
 
@@ -89,7 +94,7 @@ fn with_dockers_ipv6_subnet(
     if let Some(&pool) = docker_pools.iter().find(|pool| pool.is_ipv6())
         && !request.spec.subnets.iter().any(IpNetwork::is_ipv6)
     {
-        let networks = ctx.registry()?.readable_networks()?;
+        let networks = ctx.registry()?.list_decodable_networks()?;
         let mut used_subnets = networks.iter().flat_map(|(_, spec)| &spec.subnets);
         if !used_subnets.any(|used| subnets_overlap(*used, pool)) {
             request.spec.subnets.push(pool);
@@ -99,9 +104,13 @@ fn with_dockers_ipv6_subnet(
 }
 
 /// Returns `record` with `user` added, and without the users that are known to be gone.
-fn with_user_added(ctx: &Context, record: &NetworkRecord, user: &str) -> NetworkRecord {
+fn with_user_added_and_dead_ones_pruned(
+    ctx: &Context,
+    record: &NetworkRecord,
+    user: &str,
+) -> NetworkRecord {
     let mut record = record.clone();
-    record.users.retain(|other| network_user_exists(ctx, other).unwrap_or(true));
+    record.users.retain(|other| does_network_referrer_still_exist(ctx, other).unwrap_or(true));
     record.users.push(user.to_owned());
     record
 }
@@ -187,16 +196,16 @@ fn reject_mismatched_exit(
 
 /// Returns whether a network's user still exists. A user that is not a Docker network always counts
 /// as existing, because such users remove themselves from the list.
-fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
-    match DockerNetworkRecord::user_id_to_key(user) {
+fn does_network_referrer_still_exist(ctx: &Context, user: &str) -> Result<bool> {
+    match DockerNetworkRecord::user_id_to_docker_network_key(user) {
         Some(key) => Ok(ctx.records.kv()?.get(&key)?.is_some()),
         None => Ok(true),
     }
 }
 
-fn has_existing_user(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
+fn is_network_still_referenced(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
     for user in &record.users {
-        if network_user_exists(ctx, user)? {
+        if does_network_referrer_still_exist(ctx, user)? {
             return Ok(true);
         }
     }
@@ -208,17 +217,19 @@ fn has_existing_user(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
 /// These are the networks that Docker has declared, and the `inherited` ones, whose creator no
 /// longer needs them. An unused network has no users left, and no addresses except those of
 /// services.
-pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
+pub fn find_unused_auto_removable_networks(
+    ctx: &Context,
+) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let registry = ctx.registry()?;
     let mut unused = Vec::new();
     let mut usage_reader = ObjectUsageReader::new(ctx);
-    for (name, record) in registry.network_record_results()? {
+    for (name, record) in registry.list_networks_with_decode_errors()? {
         let Ok(record) = record else {
             continue;
         };
         let is_removable = record.is_declared_by_docker() || record.sharing.inherited;
         // Check the listed users first: finding one avoids reading the records of all hosts.
-        if !is_removable || has_existing_user(ctx, &record)? {
+        if !is_removable || is_network_still_referenced(ctx, &record)? {
             continue;
         }
 
@@ -238,7 +249,7 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
     Ok(unused)
 }
 
-/// Removes the networks that [`find_unused_networks`] returns. Each host deletes its Docker
+/// Removes the networks that [`find_unused_auto_removable_networks`] returns. Each host deletes its Docker
 /// network's record before this call. So if two hosts remove their Docker networks at once, at
 /// least one host finds the network unused.
 pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
@@ -250,7 +261,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
         return Ok(());
     }
 
-    for network in find_unused_networks(ctx)? {
+    for network in find_unused_auto_removable_networks(ctx)? {
         match network_records::delete_if_unchanged(ctx, network) {
             Ok(()) => setup::sync_cdi_and_podman_networks_or_warn(ctx),
             // A conflict means that the network has come into use again since it was found, so it

@@ -8,7 +8,7 @@ use netpipe_spec::{NetworkName, NetworkSpec};
 
 /// Attributes the guards in which `record` differs from `before` to the requester. `networks` are all
 /// stored networks.
-pub(super) fn note_changed_guards(
+pub(super) fn record_who_changed_network_guards(
     ctx: &Context,
     record: &mut NetworkRecord,
     before: Option<&NetworkRecord>,
@@ -27,16 +27,20 @@ pub(super) fn note_changed_guards(
     for guard in NetworkSpec::GUARDS {
         if !record.spec.has_guard(guard) {
             record.guard_setters.forget(guard);
-        } else if !record.spec.has_same_guard(guard, &old) {
+        } else if !record.spec.has_same_value_for_guard_option(guard, &old) {
             let has_changed = true;
-            record.guard_setters.note_named(guard, &ctx.origin.guard_setter(), has_changed);
+            record.guard_setters.record_who_set_guard(
+                guard,
+                &ctx.origin.guard_setter(),
+                has_changed,
+            );
         }
     }
 }
 
 /// Records that the requester has named the guards of `named`, if the network already had them.
 /// `known` is an earlier copy of its record, which usually shows that there is nothing to write.
-pub fn note_repeated_guards(
+pub fn save_requester_of_unchanged_guards(
     ctx: &Context,
     name: &NetworkName,
     known: &NetworkRecord,
@@ -44,10 +48,14 @@ pub fn note_repeated_guards(
 ) -> Result<()> {
     let with_notes = |record: &NetworkRecord| {
         let mut noted = record.clone();
-        for guard in named.list_guards() {
-            if named.has_same_guard(guard, &record.spec) {
+        for guard in named.list_security_guards_that_are_set() {
+            if named.has_same_value_for_guard_option(guard, &record.spec) {
                 let has_changed = false;
-                noted.guard_setters.note_named(guard, &ctx.origin.guard_setter(), has_changed);
+                noted.guard_setters.record_who_set_guard(
+                    guard,
+                    &ctx.origin.guard_setter(),
+                    has_changed,
+                );
             }
         }
         (noted != *record).then_some(noted)

@@ -53,7 +53,7 @@ impl ReleasedReservationsUndoLog<'_> {
     /// # Errors
     /// Returns a conflict if a running Docker container, or a service with backends, has one of the
     /// addresses.
-    pub(super) fn release_idle_addresses(
+    pub(super) fn free_stopped_container_and_service_ips(
         &self,
         names: &[&NetworkName],
         is_removed: impl Fn(IpAddr) -> bool,
@@ -68,8 +68,9 @@ impl ReleasedReservationsUndoLog<'_> {
                 }
                 let note = record.note.unwrap_or_default();
                 let parsed_note = ReservationNote::from(note.as_str());
-                self.reject_running_container(&network, ip, &parsed_note)
-                    .map_err(|error| registry.add_offline_host_hints(&network, error))?;
+                self.reject_ip_of_running_container(&network, ip, &parsed_note).map_err(
+                    |error| registry.add_offline_host_del_hints_to_error(&network, error),
+                )?;
 
                 let is_for_container_or_service = matches!(
                     parsed_note,
@@ -86,17 +87,17 @@ impl ReleasedReservationsUndoLog<'_> {
             return Ok(());
         }
 
-        self.remove_affected_services(names, is_removed)?;
+        self.delete_services_losing_their_ip(names, is_removed)?;
         for reservation in idle {
             let Reservation { network, ip, note } = &reservation;
-            if registry.free_reservation_with_note(network, *ip, note)? {
+            if registry.free_unused_reservation_if_note_matches(network, *ip, note)? {
                 self.reservations.borrow_mut().push(reservation);
             }
         }
         Ok(())
     }
 
-    fn reject_running_container(
+    fn reject_ip_of_running_container(
         &self,
         network: &NetworkName,
         ip: IpAddr,
@@ -115,7 +116,7 @@ impl ReleasedReservationsUndoLog<'_> {
     ///
     /// # Errors
     /// Returns a conflict if any of those services has a backend.
-    pub(super) fn remove_affected_services(
+    pub(super) fn delete_services_losing_their_ip(
         &self,
         names: &[&NetworkName],
         is_removed: impl Fn(IpAddr) -> bool,
@@ -158,7 +159,7 @@ impl ReleasedReservationsUndoLog<'_> {
             // The rollback may have failed to restore the network, and with it the subnet.
             let spec = registry.network(&network)?;
             if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
-                registry.add_reservation(&network, ip, Some(&note))?;
+                registry.reserve_address_if_free(&network, ip, Some(&note))?;
             }
         }
         Ok(())

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::member_settings::{
-    find_inherited_settings, has_settings_of, includes_ip_family_of,
+    find_inherited_settings, has_inherited_current_network_settings, includes_ip_family_of,
     preview_updated_attachment_record,
 };
 use super::update_blockers::{
@@ -35,7 +35,7 @@ impl EarlyMembers {
         let mut owners = BTreeSet::new();
         for (from, to) in [(before, new), (&after, &before.spec)] {
             if change_affects_attachments(&from.spec, to) {
-                let members = list_affected_members(ctx, name, from, to)?;
+                let members = list_attachments_affected_by_change(ctx, name, from, to)?;
                 owners.extend(members.into_iter().map(|member| member.owner));
             }
         }
@@ -43,7 +43,7 @@ impl EarlyMembers {
     }
 
     /// Fails if any other member cannot follow the network on its way `from` one record `to` a spec.
-    pub(super) fn check_others_can_follow(
+    pub(super) fn require_late_attachments_can_migrate(
         &self,
         ctx: &Context,
         name: &NetworkName,
@@ -59,8 +59,10 @@ impl EarlyMembers {
         }
         let (old, new) = (&old, &new);
 
-        for member in list_affected_members(ctx, name, from, to)? {
-            if self.0.contains(&member.owner) || has_settings_of(&member, new) {
+        for member in list_attachments_affected_by_change(ctx, name, from, to)? {
+            if self.0.contains(&member.owner)
+                || has_inherited_current_network_settings(&member, new)
+            {
                 continue;
             }
             let inherited = find_inherited_settings(&member, Some(&old.into())).unwrap_or_default();
@@ -79,23 +81,23 @@ impl EarlyMembers {
     }
 }
 
-pub fn list_affected_members(
+pub fn list_attachments_affected_by_change(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<Vec<AttachmentRecord>> {
-    if affects_unaddressed_members(before, new) {
+    if change_affects_attachments_without_ip(before, new) {
         // Members without an address have no key under the network, so search the attachments of
         // all hosts.
-        return ctx.registry()?.list_members_on_all_hosts(name);
+        return ctx.registry()?.list_network_attachments_on_all_hosts(name);
     }
-    ctx.registry()?.list_members_with_address(name)
+    ctx.registry()?.list_attachments_with_ip_in_network(name)
 }
 
 /// Returns whether a change affects members that have no address. A routed network has no such
 /// members.
-fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> bool {
+fn change_affects_attachments_without_ip(before: &NetworkRecord, new: &NetworkSpec) -> bool {
     let old = &before.spec;
     let differs_in_port_settings = |settings: &InheritedNetworkSettings| {
         settings.bridge != new.bridge

@@ -23,49 +23,53 @@ pub(super) fn check_parent_and_mtu(
     }
 
     if let Some(card) = &spec.parent {
-        return check_card(ctx, card, spec.mtu);
+        return require_parent_nic_exists_and_fits_mtu(ctx, card, spec.mtu);
     }
     let Some(Mtu(mtu)) = spec.mtu else {
         return Ok(());
     };
     if let Some(bridge) = &spec.bridge {
-        check_bridge_carries(ctx, bridge, mtu)?;
+        require_mtu_fits_bridge(ctx, bridge, mtu)?;
     }
-    check_fabric_carries(ctx, spec, mtu)
+    require_mtu_fits_fabric(ctx, spec, mtu)
 }
 
-fn check_card(ctx: &Context, card: &IfName, mtu: Option<Mtu>) -> Result<()> {
+fn require_parent_nic_exists_and_fits_mtu(
+    ctx: &Context,
+    card: &IfName,
+    mtu: Option<Mtu>,
+) -> Result<()> {
     let Some(link) = links::find(&mut ctx.open_host_netlink()?, card)? else {
         return Err(Error::not_found(format!("no such network card: {card}"))
             .with_hint("see `ip link`; for a VLAN, specify its card, and --vlan N"));
     };
     match mtu {
         Some(Mtu(mtu)) if mtu > link.mtu => {
-            Err(too_large_error(mtu, &format!("`{card}`"), link.mtu)
+            Err(mtu_too_large_error(mtu, &format!("`{card}`"), link.mtu)
                 .with_hint(format!("or first run: {}", command!("ip link set", card, "mtu", mtu))))
         }
         _ => Ok(()),
     }
 }
 
-fn check_bridge_carries(ctx: &Context, name: &IfName, mtu: u32) -> Result<()> {
+fn require_mtu_fits_bridge(ctx: &Context, name: &IfName, mtu: u32) -> Result<()> {
     let Some(bridge) = BridgeMtuSnapshot::read(ctx, name)? else {
         return Ok(());
     };
     let limits = bridge.to_limits_for_one_link();
-    mtu_limits::reject_wide_port(&limits, name, Some(mtu))?;
+    mtu_limits::reject_port_raising_foreign_bridge_mtu(&limits, name, Some(mtu))?;
 
-    let limit = limits.cap_by_cards(mtu);
+    let limit = limits.cap_mtu_to_largest_nic_mtu(mtu);
     if limit < mtu {
-        return Err(too_large_error(mtu, &format!("any card of `{name}`"), limit)
+        return Err(mtu_too_large_error(mtu, &format!("any card of `{name}`"), limit)
             .with_hint("or first raise the card's MTU with `ip link set`"));
     }
     Ok(())
 }
 
-fn check_fabric_carries(ctx: &Context, spec: &NetworkSpec, mtu: u32) -> Result<()> {
+fn require_mtu_fits_fabric(ctx: &Context, spec: &NetworkSpec, mtu: u32) -> Result<()> {
     let is_in_fabric = spec.is_routed() || spec.is_carried_by_fabric();
-    let Some(overlay) = ctx.fabric_overlay().filter(|_| is_in_fabric) else {
+    let Some(overlay) = ctx.local_fabric_overlay_config().filter(|_| is_in_fabric) else {
         return Ok(());
     };
     let has_ipv6 = spec.subnets.iter().any(|subnet| subnet.is_ipv6());
@@ -75,13 +79,13 @@ fn check_fabric_carries(ctx: &Context, spec: &NetworkSpec, mtu: u32) -> Result<(
         limit = limit.max(DEFAULT_MTU);
     }
     if limit < mtu {
-        return Err(too_large_error(mtu, "the fabric", limit)
+        return Err(mtu_too_large_error(mtu, "the fabric", limit)
             .with_hint("or first raise the MTU of the links between the hosts"));
     }
     Ok(())
 }
 
-fn too_large_error(mtu: u32, carrier: &str, limit: u32) -> Error {
+fn mtu_too_large_error(mtu: u32, carrier: &str, limit: u32) -> Error {
     Error::conflict(format!("an MTU of {mtu} is more than {carrier} carries"))
         .with_hint(format!("pass --mtu {limit} or less"))
 }

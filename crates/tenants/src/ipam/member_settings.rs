@@ -40,31 +40,37 @@ pub fn build_updated_attachment_record(
             || inherited.settings.default_route_via != network.default_route_via
             || find_obsolete_gateway(record, &inherited.settings, network).is_some()
         {
-            let old_network = inherited.settings.spec_with_addressing(network);
+            let old_network = inherited.settings.spec_with_inherited_subnets_and_gateways(network);
             update_derived_routes_in_record(&mut updated, record, &old_network, network);
         }
     }
 
-    if can_follow_tenant(record, network) {
+    if can_attachment_adopt_tenant_change(record, network) {
         updated.tenant.clone_from(&network.tenant);
     }
-    update_port_security(&mut updated, inherited, network);
+    inherit_port_security_into_record(&mut updated, inherited, network);
     updated
 }
 
 /// Returns whether the attachment's VLAN has gained a tenant, or has lost it again in a rollback. An
 /// attachment never passes from one tenant to another, nor leaves one that it depends on.
-pub fn can_follow_tenant(record: &AttachmentRecord, network: &NetworkSpec) -> bool {
+pub fn can_attachment_adopt_tenant_change(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+) -> bool {
     let can_follow = match (&record.tenant, &network.tenant) {
         (None, Some(_)) => true,
         (Some(_), None) => record.publish.is_empty() && record.own_access_lists().is_empty(),
         _ => false,
     };
-    can_follow && is_in_vlan_of(record, network)
+    can_follow && is_attachment_in_network_vlan(record, network)
 }
 
-pub(super) fn is_in_vlan_of(record: &AttachmentRecord, network: &NetworkSpec) -> bool {
-    record.kind.has_host_end()
+pub(super) fn is_attachment_in_network_vlan(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+) -> bool {
+    record.kind.is_kind_with_veth_end_on_host()
         && network.bridge.as_ref() == Some(&record.link)
         && network.vlan.is_some()
         && network.vlan == record.access_vlan()
@@ -72,7 +78,7 @@ pub(super) fn is_in_vlan_of(record: &AttachmentRecord, network: &NetworkSpec) ->
 
 /// Updates the record's port security if its network has turned that on or off. A setting that the
 /// user gave for the attachment stays.
-fn update_port_security(
+fn inherit_port_security_into_record(
     record: &mut AttachmentRecord,
     inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
@@ -127,7 +133,10 @@ pub fn find_inherited_settings(
 }
 
 /// Returns whether the attachment has last inherited its settings from this version of its network.
-pub fn has_settings_of(record: &AttachmentRecord, network: &NetworkSpec) -> bool {
+pub fn has_inherited_current_network_settings(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+) -> bool {
     let settings = record.inherited.as_ref().map(|inherited| &inherited.settings);
     record.tenant == network.tenant && settings == Some(&InheritedNetworkSettings::from(network))
 }
@@ -150,8 +159,9 @@ pub(super) fn settings_inherited_by_old_attachments(
     };
     // The network has been changed before. If an old member has not followed that change yet, the
     // settings from before it still have to be remembered.
-    let is_outdated =
-        |member: &AttachmentRecord| still_has_settings(member, original, &network.spec);
+    let is_outdated = |member: &AttachmentRecord| {
+        has_outdated_inherited_settings(member, original, &network.spec)
+    };
     if old_members.into_iter().any(is_outdated) {
         return Some(original.clone());
     }
@@ -165,7 +175,7 @@ pub(super) fn settings_inherited_by_old_attachments(
 }
 
 /// Returns whether `member` has yet to be updated from the `original` settings to `current`.
-fn still_has_settings(
+fn has_outdated_inherited_settings(
     member: &AttachmentRecord,
     original: &InheritedNetworkSettings,
     current: &NetworkSpec,
@@ -195,7 +205,10 @@ pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
 
 /// Returns whether an attachment gains and loses IP families together with its network. An
 /// attachment of a container engine never does, because the engine would not learn of the change.
-fn inherits_ip_families(record: &AttachmentRecord, inherited: &SettingsInheritanceRecord) -> bool {
+fn follows_network_ip_family_changes(
+    record: &AttachmentRecord,
+    inherited: &SettingsInheritanceRecord,
+) -> bool {
     // `auto` means that netpipe chooses the address, and `own_subnets` that the user has named the
     // subnets for that.
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
@@ -216,14 +229,15 @@ pub fn list_subnets_needing_address(
     inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) -> Vec<IpNetwork> {
-    if !inherits_ip_families(record, inherited) {
+    if !follows_network_ip_family_changes(record, inherited) {
         return Vec::new();
     }
 
     let mut subnets = network.subnets.clone();
     subnets.retain(|subnet| {
         let is_new_family = !includes_ip_family_of(&inherited.settings.subnets, subnet.ip());
-        let has_address = record.all_addresses().any(|address| subnet.contains(address.ip()));
+        let has_address =
+            record.addresses_of_both_link_ends().any(|address| subnet.contains(address.ip()));
         let is_supported = subnet.is_ipv4() || member_supports_ipv6(record);
         is_new_family && is_supported && !has_address
     });
@@ -262,14 +276,14 @@ fn drop_addresses_of_removed_family(
     inherited: &SettingsInheritanceRecord,
     network: &NetworkSpec,
 ) {
-    if !inherits_ip_families(record, inherited) {
+    if !follows_network_ip_family_changes(record, inherited) {
         return;
     }
 
     let mut kept = record.addresses.clone();
     kept.retain(|address| {
         includes_ip_family_of(&network.subnets, address.ip())
-            || !was_chosen_by_auto(record, inherited, address.ip())
+            || !was_ip_auto_allocated(record, inherited, address.ip())
     });
     if !kept.is_empty() {
         record.addresses = kept;
@@ -277,7 +291,7 @@ fn drop_addresses_of_removed_family(
 }
 
 /// Returns whether `auto` has certainly chosen the attachment's address `ip`.
-fn was_chosen_by_auto(
+fn was_ip_auto_allocated(
     record: &AttachmentRecord,
     inherited: &SettingsInheritanceRecord,
     ip: IpAddr,
@@ -350,10 +364,17 @@ fn replace_inherited_gateways_in_record(
     let has_default_route =
         updated.default_route || (network.gives_default_route() && !inherited.own_routes);
 
-    let old_network = inherited.settings.spec_with_addressing(network);
-    let old_gateways =
-        if had_default_route { list_gateways(before, &old_network) } else { Vec::new() };
-    let new_gateways = if has_default_route { list_gateways(updated, network) } else { Vec::new() };
+    let old_network = inherited.settings.spec_with_inherited_subnets_and_gateways(network);
+    let old_gateways = if had_default_route {
+        default_gateways_for_attachment_ips(before, &old_network)
+    } else {
+        Vec::new()
+    };
+    let new_gateways = if has_default_route {
+        default_gateways_for_attachment_ips(updated, network)
+    } else {
+        Vec::new()
+    };
     if old_gateways == new_gateways {
         return;
     }
@@ -367,7 +388,10 @@ fn replace_inherited_gateways_in_record(
     }
 }
 
-fn list_gateways(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<IpAddr> {
+fn default_gateways_for_attachment_ips(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+) -> Vec<IpAddr> {
     let addresses = record.addresses.iter();
     addresses.filter_map(|address| network.default_gateway_for(*address)).collect()
 }

@@ -32,7 +32,7 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
-pub use network::address_with_subnet_prefix;
+pub use network::ip_with_prefix_len_of_its_subnet;
 
 /// Returns the value of a reservation's `note` field for an address that an engine on this host has
 /// reserved for `owner`.
@@ -66,7 +66,7 @@ pub fn get_or_reserve_addresses(
     if !reserved.is_empty() {
         return reserved
             .into_iter()
-            .map(|(ip, _)| address_with_subnet_prefix(spec, name, ip))
+            .map(|(ip, _)| ip_with_prefix_len_of_its_subnet(spec, name, ip))
             .collect();
     }
 
@@ -90,7 +90,7 @@ fn addresses_owned_before_outage(
     name: &NetworkName,
     note: &str,
 ) -> Result<Vec<IpAddr>> {
-    let entries = ctx.records.read_pre_outage_values(&keys::network_addresses_prefix(name))?;
+    let entries = ctx.records.read_pre_outage_values(&keys::network_addresses_key_prefix(name))?;
     Ok(entries
         .into_iter()
         .filter_map(|(key, value)| {
@@ -144,13 +144,17 @@ fn release_matching_reservations(
 ) -> Result<()> {
     for (ip, note) in find_unattached_reservations_by_note(ctx, name, note_matches)? {
         // Free the address only if its note is unchanged, since it may have a new owner by now.
-        ctx.registry()?.free_reservation_with_note(name, ip, &note)?;
+        ctx.registry()?.free_unused_reservation_if_note_matches(name, ip, &note)?;
     }
     Ok(())
 }
 
 /// Returns whether `owner` has reserved any address in the network that no attachment uses.
-pub fn has_reserved_address(ctx: &Context, name: &NetworkName, owner: &str) -> Result<bool> {
+pub fn owner_has_unattached_reservation(
+    ctx: &Context,
+    name: &NetworkName,
+    owner: &str,
+) -> Result<bool> {
     let note = format_reservation_owner_tag(ctx, owner);
     Ok(!find_unattached_reservations_by_note(ctx, name, |other| other == note)?.is_empty())
 }

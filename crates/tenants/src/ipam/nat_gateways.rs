@@ -20,7 +20,7 @@ pub(super) enum InboundRouting {
 }
 
 /// Checks the gateways that `spec` gives the host, and that the network did not have `before`.
-pub(super) fn check_new_gateways(
+pub(super) fn reject_conflicting_new_nat_gateways(
     ctx: &Context,
     before: Option<&NetworkSpec>,
     spec: &NetworkSpec,
@@ -40,14 +40,18 @@ pub(super) fn check_new_gateways(
     if inbound == InboundRouting::Closed {
         gateways.retain(|new| !old_gateways.iter().any(|old| subnets_overlap(*old, *new)));
         for gateway in gateways {
-            reject_routed_foreign_guests(ctx, bridge, gateway)?;
+            reject_nat_cutting_off_foreign_vms(ctx, bridge, gateway)?;
         }
     }
     Ok(())
 }
 
 /// NAT closes the whole subnet, also the addresses of the VMs on somebody else's bridge.
-fn reject_routed_foreign_guests(ctx: &Context, name: &IfName, gateway: IpNetwork) -> Result<()> {
+fn reject_nat_cutting_off_foreign_vms(
+    ctx: &Context,
+    name: &IfName,
+    gateway: IpNetwork,
+) -> Result<()> {
     // NAT's own forwarding is per link, and routes for nobody else.
     let key = forwarding::global_sysctl_key(gateway.is_ipv6());
     if sysctl::get(key).is_none_or(|value| value == "0") {
@@ -59,7 +63,7 @@ fn reject_routed_foreign_guests(ctx: &Context, name: &IfName, gateway: IpNetwork
     else {
         return Ok(());
     };
-    let mut bridge_addresses = addresses::list_current(ctx, name)?.into_iter();
+    let mut bridge_addresses = addresses::list_bridge_ips_in_kernel(ctx, name)?.into_iter();
     let Some(address) = bridge_addresses.find(|ip| subnets_overlap(*ip, gateway)) else {
         return Ok(());
     };

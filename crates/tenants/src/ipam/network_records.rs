@@ -8,7 +8,7 @@ use super::late_members::EarlyMembers;
 use super::nat_gateways::{self, InboundRouting};
 use super::network_rollback::{self, NamedNetworkRecord, RecordChange};
 use super::{guard_setters, idle_reservations, resolve_request};
-use crate::loop_guard::LastToJoin;
+use crate::loop_guard::JoinVlanLastLockGuard;
 use crate::{ConvergeScope, exit};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::Context;
@@ -41,7 +41,7 @@ impl<'a> RecordChange<'a> {
 
     /// Returns whether the host's kernel state must be updated for this change. Creating or
     /// deleting an unmanaged network changes nothing on the host.
-    fn affects_host(&self) -> bool {
+    fn needs_host_kernel_update(&self) -> bool {
         let is_update = !self.old.is_empty() && !self.new.is_empty();
         let mut records = self.old.iter().chain(self.new);
         is_update || records.any(|(_, record)| record.spec.is_managed())
@@ -78,13 +78,13 @@ pub(super) fn store_network_and_converge_host(
 ) -> Result<NetworkWriteOutcome> {
     // Once the record is written, a foreign bridge that is long gone would count as in use.
     if let Some(bridge) = &request.spec.bridge {
-        netpipe_host::ownership::note_bridge(ctx, bridge)?;
+        netpipe_host::ownership::save_bridge_owner_or_return_awaited(ctx, bridge)?;
     }
 
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         // `revision` lets the write below detect a concurrent change.
-        let (revision, networks) = registry.networks_with_revision()?;
+        let (revision, networks) = registry.list_networks_with_store_revision()?;
         let mut spec =
             resolve_request::complete_network_spec(ctx, name, request.clone(), &networks)?;
 
@@ -111,20 +111,35 @@ pub(super) fn store_network_and_converge_host(
             None => EarlyMembers::default(),
         };
         validate(&spec)?;
-        let inbound =
-            if template.is_for_cni() { InboundRouting::Open } else { InboundRouting::Closed };
-        nat_gateways::check_new_gateways(ctx, before.map(|record| &record.spec), &spec, inbound)?;
+        let inbound = if template.is_network_used_by_cni() {
+            InboundRouting::Open
+        } else {
+            InboundRouting::Closed
+        };
+        nat_gateways::reject_conflicting_new_nat_gateways(
+            ctx,
+            before.map(|record| &record.spec),
+            &spec,
+            inbound,
+        )?;
 
-        let siblings =
-            exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
+        let siblings = exit::validate::inherit_exit_and_list_outdated_networks(
+            name, &mut spec, before, &networks,
+        );
         let numbering = choose_tenant_number(ctx, spec.tenant.as_ref(), &networks)?;
-        let mut record = complete_record(template, name, spec, numbering.number, &networks);
-        guard_setters::note_changed_guards(ctx, &mut record, before, &networks);
+        let mut record =
+            build_network_record_from_template(template, name, spec, numbering.number, &networks);
+        guard_setters::record_who_changed_network_guards(ctx, &mut record, before, &networks);
 
         ctx.interrupt.fail_if_interrupted()?;
-        let last_to_join = LastToJoin::begin(ctx, before.map(|old| &old.spec), &record.spec)?;
+        let last_to_join =
+            JoinVlanLastLockGuard::begin(ctx, before.map(|old| &old.spec), &record.spec)?;
         let to_write = list_records_to_write(name, &record, &siblings);
-        if !registry.put_networks(&to_write, numbering.used_numbers_to_store.as_ref(), revision)? {
+        if !registry.put_networks_if_unchanged_since(
+            &to_write,
+            numbering.used_numbers_to_store.as_ref(),
+            revision,
+        )? {
             continue;
         }
 
@@ -167,7 +182,7 @@ fn is_record_unchanged(
     stored == before || stored == before_with_exit.as_ref()
 }
 
-fn complete_record(
+fn build_network_record_from_template(
     template: &NetworkRecord,
     name: &NetworkName,
     spec: NetworkSpec,
@@ -246,7 +261,7 @@ fn choose_tenant_number(
         return Ok(TenantNumbering::default());
     };
     // Outside a fabric, no other host can still have a removed tenant, so no number is retired.
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         let no_retired_numbers = TakenTenantNumbers::default();
         let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
         return Ok(TenantNumbering { number: Some(number), used_numbers_to_store: None });
@@ -256,7 +271,7 @@ fn choose_tenant_number(
     let kv = ctx.records.kv()?;
     let numbers_in_use = networks.iter().filter_map(|(_, record)| record.router).collect();
     let recycle = |numbers: &mut TakenTenantNumbers| {
-        numbers.free_removed_tenant_numbers(&numbers_in_use, unix_now_secs(), || {
+        numbers.recycle_numbers_of_removed_tenants(&numbers_in_use, unix_now_secs(), || {
             do_all_hosts_run_agents(kv)
         })
     };
@@ -301,7 +316,7 @@ pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) ->
     let names: Vec<_> = networks.iter().map(|(name, _)| name).collect();
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         if networks.iter().all(|(_, record)| record.spec.has_link()) {
-            undo_log.release_idle_addresses(&names, |_| true)?;
+            undo_log.free_stopped_container_and_service_ips(&names, |_| true)?;
         }
         write_used_tenant_numbers_to_store(ctx, networks)?;
         ctx.registry()?.delete_networks(&names)?;
@@ -319,7 +334,7 @@ pub(super) fn delete_if_unchanged(ctx: &Context, network: NamedNetworkRecord) ->
     let networks = [network];
     let [(name, record)] = &networks;
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
-        undo_log.remove_affected_services(&[name], |_| true)?;
+        undo_log.delete_services_losing_their_ip(&[name], |_| true)?;
         write_used_tenant_numbers_to_store(ctx, &networks)?;
         if ctx.registry()?.delete_network_if_unchanged(name, record)? {
             Ok(())
@@ -355,7 +370,7 @@ fn write_used_tenant_numbers_to_store(
     ctx: &Context,
     networks: &[NamedNetworkRecord],
 ) -> Result<()> {
-    if ctx.fabric_overlay().is_some() {
+    if ctx.local_fabric_overlay_config().is_some() {
         ctx.registry()?.update_tenant_numbers(|numbers| {
             numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
             Ok(())
@@ -393,7 +408,7 @@ fn converge_network_change(
                         || old_spec.uses_exit() != new_spec.uses_exit())
             };
             if before.iter().any(may_have_other_guards) {
-                crate::access::container_guard::sync_guards_of_network(ctx, name)?;
+                crate::access::container_guard::sync_container_filters_of_network(ctx, name)?;
             }
         }
         crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop)
@@ -419,7 +434,7 @@ fn converge_or_roll_back(
     change: &RecordChange<'_>,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<()> {
-    if !change.affects_host() {
+    if !change.needs_host_kernel_update() {
         return Ok(());
     }
 
@@ -436,11 +451,13 @@ fn converge_or_roll_back(
         fault_injection::inject_if_due("the record")?;
         if let [(name, new)] = change.new {
             let old = change.old.first().map(|(_, old)| &old.spec);
-            netpipe_host::recorded_loops::check_network(ctx, name, old, &new.spec)?;
+            netpipe_host::recorded_loops::reject_network_change_closing_loop(
+                ctx, name, old, &new.spec,
+            )?;
         }
         if let ([(name, old)], [(_, new)]) = (change.old, change.new) {
             let early_members = &change.early_members;
-            early_members.check_others_can_follow(ctx, name, old, &new.spec)?;
+            early_members.require_late_attachments_can_migrate(ctx, name, old, &new.spec)?;
         }
         apply(ctx, change.old, change.new)
     };
@@ -449,7 +466,7 @@ fn converge_or_roll_back(
     };
 
     let ctx = ctx.to_uninterruptible();
-    let rollback = network_rollback::restore_records(&ctx, change)
+    let rollback = network_rollback::roll_back_network_records_in_store(&ctx, change)
         .and_then(|restored| apply(&ctx, change.new, &restored));
     Err(match rollback {
         Ok(()) => error.with_hint("nothing has changed"),

@@ -8,7 +8,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::renumber;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_registry::undo::revert_own_change;
+use netpipe_registry::undo::record_with_own_change_reverted;
 use netpipe_spec::NetworkName;
 
 pub(super) type NamedNetworkRecord = (NetworkName, NetworkRecord);
@@ -29,7 +29,7 @@ pub(super) struct RecordChange<'a> {
 ///
 /// # Errors
 /// Fails, and the change stays, if another process has come to rely on it.
-pub(super) fn restore_records(
+pub(super) fn roll_back_network_records_in_store(
     ctx: &Context,
     change: &RecordChange<'_>,
 ) -> Result<Vec<NamedNetworkRecord>> {
@@ -41,7 +41,7 @@ pub(super) fn restore_records(
     }
 
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let (revision, mut networks) = registry.networks_with_revision()?;
+        let (revision, mut networks) = registry.list_networks_with_store_revision()?;
         let mut to_write = BTreeMap::from_iter(list_networks_with_former_exit(change, &networks));
         let mut restored = Vec::new();
         for (name, old) in change.old {
@@ -50,7 +50,7 @@ pub(super) fn restore_records(
             let record = match (change.new, stored) {
                 ([], None) => old.clone(),
                 ([(_, written)], Some(stored)) => {
-                    prepare_reverted_record(ctx, change, name, &stored, written, old)?
+                    build_reverted_record_and_reserve_ips(ctx, change, name, &stored, written, old)?
                 }
                 _ => return Err(used_by_other_process_error(name)),
             };
@@ -65,7 +65,11 @@ pub(super) fn restore_records(
 
         to_write.extend(restored.iter().cloned());
         if to_write.is_empty()
-            || registry.put_networks(&Vec::from_iter(to_write), None, revision)?
+            || registry.put_networks_if_unchanged_since(
+                &Vec::from_iter(to_write),
+                None,
+                revision,
+            )?
         {
             return Ok(restored);
         }
@@ -75,7 +79,7 @@ pub(super) fn restore_records(
 
 /// Returns `stored` without the change from `old` to `written`, and reserves the addresses that the
 /// members lost through that change.
-fn prepare_reverted_record(
+fn build_reverted_record_and_reserve_ips(
     ctx: &Context,
     change: &RecordChange<'_>,
     name: &NetworkName,
@@ -83,17 +87,17 @@ fn prepare_reverted_record(
     written: &NetworkRecord,
     old: &NetworkRecord,
 ) -> Result<NetworkRecord> {
-    let record = revert_own_change(stored, written, old)?;
+    let record = record_with_own_change_reverted(stored, written, old)?;
     if record.spec != old.spec && record.spec.clone().validated().is_err() {
         return Err(used_by_other_process_error(name));
     }
-    change.early_members.check_others_can_follow(ctx, name, stored, &record.spec)?;
+    change.early_members.require_late_attachments_can_migrate(ctx, name, stored, &record.spec)?;
 
     // Nobody allocates in a subnet before it returns, so the addresses are still free.
     let mut returning = record.spec.subnets.clone();
     returning.retain(|subnet| !stored.spec.subnets.contains(subnet));
     if !returning.is_empty() {
-        ctx.registry()?.reserve_former_addresses(name, &returning)?;
+        ctx.registry()?.reassign_free_ips_to_former_owners(name, &returning)?;
     }
     Ok(record)
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-pub use super::late_members::{change_affects_attachments, list_affected_members};
+pub use super::late_members::{change_affects_attachments, list_attachments_affected_by_change};
 
 use super::idle_reservations::{self, ReleasedReservationsUndoLog};
 use super::member_settings::{
@@ -50,8 +50,8 @@ pub fn replace_network_and_update_members(
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
-            release_what_cannot_stay(undo_log, name, &before.spec, new, &released)?;
-            ctx.registry()?.require_addresses_in_subnets(name, new, &released)?;
+            release_incompatible_services_and_ips(undo_log, name, &before.spec, new, &released)?;
+            ctx.registry()?.require_used_addresses_in_subnets(name, new, &released)?;
             reclaim_and_check_new_gateway_ips(ctx, name, &before.spec, new)
         };
 
@@ -71,7 +71,7 @@ pub fn replace_network_and_update_members(
 
 /// Removes the services, and frees the stopped containers' addresses, that the `new` network cannot
 /// keep. `released` are the addresses that the members give up themselves.
-fn release_what_cannot_stay(
+fn release_incompatible_services_and_ips(
     undo_log: &ReleasedReservationsUndoLog<'_>,
     name: &NetworkName,
     old: &NetworkSpec,
@@ -82,12 +82,12 @@ fn release_what_cannot_stay(
     // router.
     let keeps_services = old.tenant == new.tenant && supports_services(new);
     if supports_services(old) && !keeps_services {
-        undo_log.remove_affected_services(&[name], |_| true)?;
+        undo_log.delete_services_losing_their_ip(&[name], |_| true)?;
     }
 
     if old.has_link() {
         let is_removed = |ip| !is_assignable_address(new, ip) && !released.contains(&ip);
-        undo_log.release_idle_addresses(&[name], is_removed)?;
+        undo_log.free_stopped_container_and_service_ips(&[name], is_removed)?;
     }
     Ok(())
 }
@@ -107,7 +107,7 @@ pub fn find_original_network_settings(
     if !change_affects_attachments(&before.spec, new) {
         return Ok(before.original.clone());
     }
-    let members = list_affected_members(ctx, name, before, new)?;
+    let members = list_attachments_affected_by_change(ctx, name, before, new)?;
     Ok(settings_inherited_by_old_attachments(before, &members).map(Box::new))
 }
 
@@ -120,7 +120,7 @@ pub fn reclaim_and_check_new_gateway_ips(
 ) -> Result<()> {
     let mut gateways = new.gateways.clone();
     // So far, the gateway of a VLAN that gains a tenant has been another machine.
-    gateways.retain(|ip| !old.gateways.contains(ip) || old.gains_tenant_in_place(new));
+    gateways.retain(|ip| !old.gateways.contains(ip) || old.is_same_vlan_gaining_tenant(new));
     network::reclaim_and_check_gateway_ips(ctx, name, new, &gateways)
 }
 
@@ -138,7 +138,7 @@ pub fn validate_network_change(
         ctx.records.reject_outdated_agents()?;
     }
     access::validate::validate_default_lists(ctx, name, new)?;
-    access::validate::reject_change_voiding_own_lists(ctx, name, old, new)?;
+    access::validate::reject_change_breaking_container_acls(ctx, name, old, new)?;
     exit::validate::validate_network_exit(ctx, new)?;
     own_router::validate_network(ctx, name, Some(old), new)?;
     if !change_affects_attachments(old, new) {
@@ -149,7 +149,7 @@ pub fn validate_network_change(
     reject_change_to_docker_network(ctx, name, old, new)?;
     reject_subnet_change_of_docker_pool(name, before, new)?;
 
-    let preview = preview_member_updates(ctx, name, before, old, new, moving)?;
+    let preview = dry_run_attachment_updates(ctx, name, before, old, new, moving)?;
     if let Some((first, others)) = preview.blockers.split_first() {
         let error = blocked_by_member_error(ctx, name, &first.member, &first.obstacle);
         return Err(add_blocked_change_hints(ctx, error, old, new, others));
@@ -192,7 +192,7 @@ struct BlockingMember {
     obstacle: String,
 }
 
-fn preview_member_updates(
+fn dry_run_attachment_updates(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -200,7 +200,7 @@ fn preview_member_updates(
     new: &NetworkSpec,
     moving: &[AttachmentId],
 ) -> Result<MemberPreview> {
-    let members = list_affected_members(ctx, name, before, new)?;
+    let members = list_attachments_affected_by_change(ctx, name, before, new)?;
     let original = settings_inherited_by_old_attachments(before, &members);
 
     let mut preview = MemberPreview::default();
@@ -351,11 +351,15 @@ fn is_docker_network_outdated(
     // that it has copied changes.
     !old.is_managed()
         && !docker.is_unmanaged_mirror()
-        && uses_network(docker, name, old)
-        && (docker.subnets.iter().any(is_changed) || old.gains_tenant_in_place(new))
+        && does_docker_network_use_network(docker, name, old)
+        && (docker.subnets.iter().any(is_changed) || old.is_same_vlan_gaining_tenant(new))
 }
 
-fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &NetworkSpec) -> bool {
+fn does_docker_network_use_network(
+    docker: &DockerNetworkRecord,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> bool {
     match docker.link_arg() {
         Ok(LinkArg::Network(network)) => network == *name,
         Ok(LinkArg::Link(link)) => {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_registry::outdated_hosts::require_agents_to_read;
+use netpipe_registry::outdated_hosts::require_agents_support_record_version;
 use netpipe_registry::record::{AttachmentRecord, VERSION_WITH_OWN_ROUTER};
 use netpipe_spec::{NetworkName, NetworkSpec};
 
@@ -19,10 +19,10 @@ pub(super) fn validate_network(
     let feature = if !new.default_route_via.is_empty() {
         Some("--default-route=IP")
     } else {
-        old.filter(|old| old.gains_tenant_in_place(new)).map(|_| "VLANs that gain a tenant")
+        old.filter(|old| old.is_same_vlan_gaining_tenant(new)).map(|_| "VLANs that gain a tenant")
     };
     if let Some(feature) = feature.filter(|_| old != Some(new)) {
-        require_agents_to_read(ctx.records.kv()?, VERSION_WITH_OWN_ROUTER, feature)?;
+        require_agents_support_record_version(ctx.records.kv()?, VERSION_WITH_OWN_ROUTER, feature)?;
     }
     reject_exit_beside_own_router(ctx, name, new)
 }
@@ -41,7 +41,7 @@ fn reject_exit_beside_own_router(
         return Ok(());
     }
 
-    let mut networks = ctx.registry()?.readable_networks()?;
+    let mut networks = ctx.registry()?.list_decodable_networks()?;
     networks.retain(|(_, other)| other.tenant == spec.tenant);
     let is_joining = networks.iter().all(|(other, _)| other != name);
     let inherits_exit = is_joining && networks.iter().any(|(_, other)| other.exit.is_some());
@@ -69,13 +69,16 @@ fn reject_exit_beside_own_router(
 
 /// Returns the own router's address, if the attachment has it, and port security too. That would drop
 /// every packet that the container forwards.
-pub(super) fn find_secured_router(record: &AttachmentRecord, spec: &NetworkSpec) -> Option<IpAddr> {
+pub(super) fn find_router_ip_with_port_security(
+    record: &AttachmentRecord,
+    spec: &NetworkSpec,
+) -> Option<IpAddr> {
     let mut ips = record.addresses.iter().map(|address| address.ip());
     ips.find(|ip| record.has_port_security() && spec.default_route_via.contains(ip))
 }
 
 pub fn reject_secured_router(record: &AttachmentRecord, spec: &NetworkSpec) -> Result<()> {
-    match find_secured_router(record, spec) {
+    match find_router_ip_with_port_security(record, spec) {
         Some(ip) => Err(Error::conflict(format!(
             "{ip} is the network's router, and port security would drop what it forwards"
         ))

@@ -44,8 +44,8 @@ pub fn complete_network_spec(
     let specs = || networks.iter().map(|(name, record)| (name, &record.spec));
     let existing = specs().find(|(other_name, _)| *other_name == name).map(|(_, spec)| spec);
     if let Some(existing) = existing {
-        spec.keep_own_routers_of(existing);
-        spec.keep_order_of(existing);
+        spec.keep_recorded_own_router_as_next_hop(existing);
+        spec.adopt_recorded_order_of_equal_lists(existing);
     }
     let resolver = RequestResolver {
         ctx,
@@ -62,12 +62,12 @@ pub fn complete_network_spec(
         && spec.carried_by.is_none()
         && let Some(bridge) = &spec.bridge
     {
-        spec.carried_by = resolver.choose_carrier(bridge)?;
+        spec.carried_by = resolver.choose_fabric_or_trunk(bridge)?;
     }
 
     super::link_settings::check_parent_and_mtu(ctx, &spec, existing)?;
     reject_network_in_used_vlan(ctx, name, &spec, existing, &resolver.others)?;
-    netpipe_host::recorded_loops::check_network(ctx, name, existing, &spec)?;
+    netpipe_host::recorded_loops::reject_network_change_closing_loop(ctx, name, existing, &spec)?;
 
     if !spec.is_managed() {
         // Repeating an existing network unchanged needs no check.
@@ -130,7 +130,7 @@ impl RequestResolver<'_> {
         }
         self.add_missing_gateways(&mut spec, &host_usage)?;
         if let Some(existing) = self.existing {
-            spec.keep_order_of(existing);
+            spec.adopt_recorded_order_of_equal_lists(existing);
         }
 
         let spec = spec.validated()?;
@@ -159,7 +159,7 @@ impl RequestResolver<'_> {
 
     /// Returns who carries the existing network's VLAN on `bridge`. For a new one, that is a trunk if
     /// the bridge is the user's on any host, because a second path would be a loop.
-    fn choose_carrier(&self, bridge: &IfName) -> Result<Option<CarriedBy>> {
+    fn choose_fabric_or_trunk(&self, bridge: &IfName) -> Result<Option<CarriedBy>> {
         if let Some(existing) = self.existing
             && existing.vlan.is_some()
             && let Some(old_bridge) = &existing.bridge
@@ -172,7 +172,7 @@ impl RequestResolver<'_> {
         }
 
         let may_have_trunk = *bridge != IfName::default_vlan_bridge()
-            && of_network::is_users_bridge_on_any_host(self.ctx, bridge)?;
+            && of_network::is_bridge_created_explicitly_on_any_host(self.ctx, bridge)?;
         Ok(Some(if may_have_trunk { CarriedBy::Trunk } else { CarriedBy::Fabric }))
     }
 
@@ -211,7 +211,7 @@ impl RequestResolver<'_> {
                 .or_else(|| host_usage.bridge_address_in_subnet(subnet));
             let gateway = match gateway {
                 Some(gateway) => gateway,
-                None if spec.vlan.is_some() => vlan_gateway::choose_free_address(
+                None if spec.vlan.is_some() => vlan_gateway::choose_free_router_address(
                     self.ctx,
                     self.name,
                     spec,
@@ -254,8 +254,8 @@ fn find_reusable_gateway(
     subnet: IpNetwork,
 ) -> Option<std::net::IpAddr> {
     existing.gateway_for(subnet).filter(|ip| {
-        let is_own =
-            existing.list_own_routers().contains(ip) || spec.default_route_via.contains(ip);
+        let is_own = existing.list_customers_own_router_ips().contains(ip)
+            || spec.default_route_via.contains(ip);
         existing.is_managed() || !is_own
     })
 }
@@ -290,7 +290,7 @@ fn carry_over_gateways_on_subnet_resize(
 /// could start in it.
 fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
     let has_ipv6 = spec.tenant.is_some() && spec.subnets.iter().any(IpNetwork::is_ipv6);
-    let Some(overlay) = ctx.fabric_overlay() else {
+    let Some(overlay) = ctx.local_fabric_overlay_config() else {
         return Ok(());
     };
     let mtu = overlay.choose_mtu(RoutedMtuSubject::Network { has_ipv6 });
@@ -305,7 +305,7 @@ fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> 
 }
 
 fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(Vec::new());
     }
     let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_values();
@@ -416,14 +416,22 @@ impl HostAddressUsage {
             if !self.is_bridge_address_in_subnet(address, subnet)
                 && netpipe_spec::subnets_overlap(address.ip, subnet)
             {
-                return Err(overlap_error(netlink, subnet, "address", address.ip, address.link));
+                return Err(build_subnet_overlap_error(
+                    netlink,
+                    subnet,
+                    "address",
+                    address.ip,
+                    address.link,
+                ));
             }
         }
         for route in self.routes.iter().filter(|route| route.is_default()) {
             if let Some(gateway) = route.gateway
                 && netpipe_spec::subnets_overlap(gateway.into(), subnet)
             {
-                return Err(overlap_error(netlink, subnet, "router", gateway, route.link));
+                return Err(build_subnet_overlap_error(
+                    netlink, subnet, "router", gateway, route.link,
+                ));
             }
         }
         Ok(())
@@ -431,7 +439,7 @@ impl HostAddressUsage {
 }
 
 /// Returns the error for a subnet that overlaps `ip`, which the noun `kind` describes.
-fn overlap_error(
+fn build_subnet_overlap_error(
     netlink: &mut NetlinkSocket,
     subnet: IpNetwork,
     kind: &str,

@@ -17,10 +17,10 @@ pub(super) fn reject_network_in_used_vlan(
     existing: Option<&NetworkSpec>,
     others: &[(&NetworkName, &NetworkSpec)],
 ) -> Result<()> {
-    let mut prefixes = VlanUser::prefixes_for_network(spec);
+    let mut prefixes = VlanUser::key_prefixes_of_possible_vlan_users(spec);
     match existing.filter(|old| old.bridge == spec.bridge && old.vlan == spec.vlan) {
         Some(old) => {
-            let checked = VlanUser::prefixes_for_network(old);
+            let checked = VlanUser::key_prefixes_of_possible_vlan_users(old);
             prefixes.retain(|prefix| !checked.contains(prefix));
         }
         None => reject_shared_vlan(spec, others.iter().copied())?,
@@ -30,7 +30,7 @@ pub(super) fn reject_network_in_used_vlan(
     }
 
     let users = ctx.registry()?.list_vlan_users(&prefixes)?;
-    match users.iter().find(|user| user.is_stranger_in(name, spec)) {
+    match users.iter().find(|user| user.is_in_vlan_without_belonging_to_network(name, spec)) {
         Some(user) => Err(shared_vlan_error(&user.to_string(), &user.segment)),
         None => Ok(()),
     }
@@ -47,12 +47,14 @@ pub fn reject_docker_network_in_used_vlan(
     reject_vlan_of_docker_network(ctx, &segment)?;
 
     let named_network = network.link_config()?.network;
-    for (name, spec) in ctx.registry()?.readable_networks()? {
+    for (name, spec) in ctx.registry()?.list_decodable_networks()? {
         // A Docker network that gets its addresses from a network is that network.
         let has_subnet = network.subnets.iter().any(|subnet| spec.subnets.contains(subnet));
         let is_same =
             (network.gives_addresses && has_subnet) || named_network.as_ref() == Some(&name);
-        if !is_same && Segment::from_network(&name, Some(&spec)).as_ref() == Some(&segment) {
+        if !is_same
+            && Segment::layer2_segment_of_network(&name, Some(&spec)).as_ref() == Some(&segment)
+        {
             return Err(shared_vlan_error(&format!("network `{name}`"), &segment).with_hint(
                 format!("or join that network: {}", command!("-o").joined("network=", &name)),
             ));

@@ -11,7 +11,7 @@ use netpipe_context::messages::with_error_context;
 use netpipe_host::setup;
 use netpipe_plan::router::names;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
-use netpipe_registry::outdated_hosts::require_agents_to_read;
+use netpipe_registry::outdated_hosts::require_agents_support_record_version;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, VERSION_WITH_RATE};
 use netpipe_spec::{
@@ -41,7 +41,7 @@ pub struct LocalTenantOverview {
     pub attachments: Vec<AttachmentRecord>,
 }
 
-pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
+pub fn list_local_tenant_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx.registry()?.find_attachments(&[AttachmentFilter::AnyTenant])? {
@@ -72,7 +72,7 @@ pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
 }
 
 pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
-    let mut overviews = list_local_overviews(ctx)?;
+    let mut overviews = list_local_tenant_overviews(ctx)?;
     if let Some(index) = overviews.iter().position(|overview| overview.name == *name) {
         return Ok(overviews.swap_remove(index));
     }
@@ -91,7 +91,7 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
 
 /// Writes the exit to one of the tenant's networks, which also updates the others.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
-    let (_, networks) = ctx.registry()?.networks_with_revision()?;
+    let (_, networks) = ctx.registry()?.list_networks_with_store_revision()?;
     let tenant_networks =
         networks.iter().filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
     // Prefer to change a network that Docker has not declared. Changing a Docker-declared network
@@ -116,7 +116,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
             &|_| Ok(()),
         )?;
         let named = NetworkSpec { exit: after.spec.exit.clone(), ..NetworkSpec::default() };
-        guard_setters::note_repeated_guards(ctx, network, before, &named)?;
+        guard_setters::save_requester_of_unchanged_guards(ctx, network, before, &named)?;
         network_records::mark_network_permanent(ctx, network)?;
         setup::sync_cdi_and_podman_networks_or_warn(ctx);
         Ok(())
@@ -130,10 +130,14 @@ pub fn set_connection_limit(ctx: &Context, name: &TenantName, limit: Option<u32>
 }
 
 /// Sets or removes the limit on a tenant's traffic with the outside.
-pub fn set_rate(ctx: &Context, name: &TenantName, rate: Option<BytesPerSecond>) -> Result<()> {
+pub fn set_tenant_bandwidth_limit(
+    ctx: &Context,
+    name: &TenantName,
+    rate: Option<BytesPerSecond>,
+) -> Result<()> {
     require_local_overview(ctx, name)?;
     if rate.is_some() {
-        require_agents_to_read(ctx.records.kv()?, VERSION_WITH_RATE, "--rate")?;
+        require_agents_support_record_version(ctx.records.kv()?, VERSION_WITH_RATE, "--rate")?;
         // A host without the tenant's router would notice only at its first container.
         netpipe_exec::shaping::require_tbf_support()?;
     }
@@ -151,7 +155,7 @@ fn set_limit<T: Copy + PartialEq>(
 ) -> Result<()> {
     with_error_context(&format!("cannot change tenant `{name}`"), || {
         network_records::require_net_admin()?;
-        let previous_limit = write_limit(ctx, name, field, |_| limit)?;
+        let previous_limit = write_tenant_limit_to_records(ctx, name, field, |_| limit)?;
         let component = ConvergeComponentId::Router(name.clone());
         let Err(error) = crate::converge(ctx, ConvergeScope::Component(&component)) else {
             crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, name);
@@ -163,7 +167,7 @@ fn set_limit<T: Copy + PartialEq>(
         let revert = |stored| {
             if stored == limit { previous_limit } else { stored }
         };
-        write_limit(&ctx, name, field, revert)?;
+        write_tenant_limit_to_records(&ctx, name, field, revert)?;
         // Ignore a second failure: the records have the earlier limit again, so the next
         // convergence of the router applies it.
         let _ = crate::converge(&ctx, ConvergeScope::Component(&component));
@@ -172,7 +176,7 @@ fn set_limit<T: Copy + PartialEq>(
 }
 
 /// Returns the previous limit.
-fn write_limit<T: Copy>(
+fn write_tenant_limit_to_records<T: Copy>(
     ctx: &Context,
     name: &TenantName,
     field: LimitField<T>,
@@ -180,7 +184,7 @@ fn write_limit<T: Copy>(
 ) -> Result<Option<T>> {
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let (revision, mut networks) = registry.networks_with_revision()?;
+        let (revision, mut networks) = registry.list_networks_with_store_revision()?;
         networks.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         let mut before = None;
         for (_, record) in &mut networks {
@@ -188,7 +192,7 @@ fn write_limit<T: Copy>(
             before = limit.or(before);
             *limit = change(*limit);
         }
-        if registry.put_networks(&networks, None, revision)? {
+        if registry.put_networks_if_unchanged_since(&networks, None, revision)? {
             return Ok(before);
         }
     }
@@ -199,7 +203,7 @@ fn write_limit<T: Copy>(
 /// networks.
 pub fn delete_with_all_networks(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
     with_error_context(&format!("cannot remove tenant `{name}`"), || {
-        let (_, mut networks) = ctx.registry()?.networks_with_revision()?;
+        let (_, mut networks) = ctx.registry()?.list_networks_with_store_revision()?;
         networks.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         if networks.is_empty() {
             // The tenant has no networks, but a killed command may have left its router behind.

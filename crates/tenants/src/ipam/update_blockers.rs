@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::member_settings::{
-    find_containing_subnet, includes_ip_family_of, is_in_vlan_of, is_on_old_bridge_or_vlan,
+    find_containing_subnet, includes_ip_family_of, is_attachment_in_network_vlan,
+    is_on_old_bridge_or_vlan,
 };
-use super::own_router::find_secured_router;
+use super::own_router::find_router_ip_with_port_security;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -40,14 +41,14 @@ pub(super) fn why_member_blocks_update(
             return Some(reason);
         }
     }
-    if let Some(reason) = why_router_blocks_update(member, updated, old, new) {
+    if let Some(reason) = why_router_change_blocks_update(member, updated, old, new) {
         return Some(reason);
     }
     if let Some(ip) = find_lost_next_hop(member, updated, old, new) {
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
     for port in &member.publish {
-        if port.address.is_some_and(|ip| loses_family_of(member, updated, ip)) {
+        if port.address.is_some_and(|ip| attachment_loses_ip_family(member, updated, ip)) {
             return Some(format!("would have no address for its port {port}"));
         }
     }
@@ -66,7 +67,8 @@ fn why_link_blocks_update(
 ) -> Option<String> {
     let is_in_new = new.host_link() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.host_link().is_none() && new.host_link().is_some();
-    let misses_router = old.gains_tenant_in_place(new) && !is_in_vlan_of(member, new);
+    let misses_router =
+        old.is_same_vlan_gaining_tenant(new) && !is_attachment_in_network_vlan(member, new);
     let stays_behind = is_on_old_bridge_or_vlan(member, &old.into(), new)
         || (gains_bridge && !is_in_new)
         || misses_router;
@@ -99,21 +101,25 @@ fn why_mtu_or_dns_blocks_update(
         .then(|| format!("its {engine} cannot change the DNS servers of a running container"))
 }
 
-fn why_router_blocks_update(
+fn why_router_change_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
     let changes_router = old.default_route_via != new.default_route_via;
-    if member.is_docker_endpoint() && (changes_router || old.gains_tenant_in_place(new)) {
+    if member.is_docker_endpoint() && (changes_router || old.is_same_vlan_gaining_tenant(new)) {
         return Some("Docker cannot change the gateway of a running container".into());
     }
-    let ip = find_secured_router(updated, new)?;
+    let ip = find_router_ip_with_port_security(updated, new)?;
     Some(format!("as the router {ip}, it needs --no-port-security"))
 }
 
-fn loses_family_of(member: &AttachmentRecord, updated: &AttachmentRecord, ip: IpAddr) -> bool {
+fn attachment_loses_ip_family(
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+    ip: IpAddr,
+) -> bool {
     includes_ip_family_of(&member.addresses, ip) && !includes_ip_family_of(&updated.addresses, ip)
 }
 
@@ -129,7 +135,7 @@ fn loses_default_gateway(member: &AttachmentRecord, updated: &AttachmentRecord) 
         updated.gateways.iter().any(|new_gateway| new_gateway.is_ipv4() == old_gateway.is_ipv4())
     };
     member.gateways.iter().any(|&old_gateway| {
-        !has_successor(old_gateway) && !loses_family_of(member, updated, old_gateway)
+        !has_successor(old_gateway) && !attachment_loses_ip_family(member, updated, old_gateway)
     })
 }
 
@@ -177,7 +183,9 @@ pub(super) fn find_overlap_with_other_interface(
         let other: AttachmentRecord = decode(&entry.key, &entry.value)?;
         let overlaps = |record: &AttachmentRecord| {
             record.addresses.iter().any(|address| {
-                other.all_addresses().any(|other_address| subnets_overlap(*address, *other_address))
+                other
+                    .addresses_of_both_link_ends()
+                    .any(|other_address| subnets_overlap(*address, *other_address))
             })
         };
         // Skip the container's interfaces in this same network, which include the member itself. An
@@ -252,7 +260,7 @@ pub(super) fn disruptive_setting_change_name(
 ) -> Option<&'static str> {
     let is_managed = old.is_managed() || new.is_managed();
     let changes = [
-        (old.tenant != new.tenant && !old.gains_tenant_in_place(new), "its tenant"),
+        (old.tenant != new.tenant && !old.is_same_vlan_gaining_tenant(new), "its tenant"),
         (old.internal != new.internal, "--internal"),
         (old.layer2 != new.layer2, "--layer2"),
         // Removing NAT is disruptive, but adding it is not.

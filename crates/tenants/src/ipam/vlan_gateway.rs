@@ -19,7 +19,7 @@ const MAX_PROBED_ADDRESSES: usize = 16;
 
 /// Returns the subnet's first address, or a free one if a container, a machine or an own router has
 /// that. `existing` is the network before the change, whose gateways stay somebody else's.
-pub(super) fn choose_free_address(
+pub(super) fn choose_free_router_address(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -27,19 +27,19 @@ pub(super) fn choose_free_address(
     subnet: IpNetwork,
 ) -> Result<IpAddr> {
     let registry = ctx.registry()?;
-    let segment = Segment::from_network(name, Some(spec));
-    let networks = registry.readable_networks()?;
+    let segment = Segment::layer2_segment_of_network(name, Some(spec));
+    let networks = registry.list_decodable_networks()?;
     let spaces = address::list_segment_address_spaces(ctx, &networks, segment.as_ref(), None)?;
 
     // The ranges are the containers'. An exclusion of the first address has always left it to the gateway.
     let first = allocation::default_gateway_for_subnet(subnet);
     let mut candidates = NetworkSpec { subnets: vec![subnet], ranges: Vec::new(), ..spec.clone() };
-    let mut used = existing.map_or_default(|old| old.list_own_routers().to_vec());
+    let mut used = existing.map_or_default(|old| old.list_customers_own_router_ips().to_vec());
     let mut is_first_free = !used.contains(&first) && !spec.default_route_via.contains(&first);
     for space in spaces.iter().chain([name]) {
         is_first_free &= !registry.is_address_used(space, first)?;
     }
-    if is_first_free && find_other_machine(ctx, spec, first)?.is_none() {
+    if is_first_free && probe_vlan_for_other_owner_of_ip(ctx, spec, first)?.is_none() {
         return Ok(first);
     }
     candidates.exclude.push(first.into());
@@ -48,9 +48,9 @@ pub(super) fn choose_free_address(
         let pool =
             AddressPool { sibling_spaces: &spaces, ..AddressPool::new(name, &candidates, &used) };
         let no_lost_races = 0;
-        let free = pool.find_free_addresses(&registry, no_lost_races)?;
+        let free = pool.choose_one_free_ip_per_subnet(&registry, no_lost_races)?;
         for ip in free.iter().map(IpNetwork::ip) {
-            if find_other_machine(ctx, spec, ip)?.is_none() {
+            if probe_vlan_for_other_owner_of_ip(ctx, spec, ip)?.is_none() {
                 return Ok(ip);
             }
             used.push(ip);
@@ -63,14 +63,14 @@ pub(super) fn choose_free_address(
 }
 
 /// Fails if a machine in a tenant's VLAN has one of `ips`, the new addresses of the tenant's router.
-pub(super) fn reject_addresses_of_machines(
+pub(super) fn reject_router_ips_used_in_vlan(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
     ips: &[IpAddr],
 ) -> Result<()> {
     for &ip in ips {
-        if let Some(mac) = find_other_machine(ctx, spec, ip)? {
+        if let Some(mac) = probe_vlan_for_other_owner_of_ip(ctx, spec, ip)? {
             let message = format!("{ip} is in use: {mac} replies for it in the VLAN of `{name}`");
             return Err(add_own_router_hint(Error::conflict(message), ip));
         }
@@ -86,7 +86,11 @@ pub(super) fn add_own_router_hint(error: Error, ip: IpAddr) -> Error {
 }
 
 /// Returns who replies for `ip`, except a router that a lagging host still has.
-fn find_other_machine(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<Mac>> {
+fn probe_vlan_for_other_owner_of_ip(
+    ctx: &Context,
+    spec: &NetworkSpec,
+    ip: IpAddr,
+) -> Result<Option<Mac>> {
     let (Some(_), Some(bridge), Some(vlan)) = (&spec.tenant, &spec.bridge, spec.vlan) else {
         return Ok(None);
     };

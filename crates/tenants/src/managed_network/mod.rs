@@ -67,14 +67,14 @@ impl ManagedNetworks {
     pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut managed = Self::default();
         for (name, record) in records {
-            managed.add_settings(&name, &record);
+            managed.copy_settings_from_network_record(&name, &record);
             managed.add_network_if_managed(name, record);
         }
         managed
     }
 
-    fn add_settings(&mut self, name: &NetworkName, record: &NetworkRecord) {
-        if record.is_for_cni() {
+    fn copy_settings_from_network_record(&mut self, name: &NetworkName, record: &NetworkRecord) {
+        if record.is_network_used_by_cni() {
             self.routable_from_outside.insert(name.clone());
         }
         if let Some(number) = record.segment

@@ -39,14 +39,16 @@ impl ManagedNetworks {
             HostNatConfig { rates: self.connection_rate_inputs(), ..HostNatConfig::default() };
         for (name, spec) in &self.networks {
             match &spec.bridge {
-                Some(bridge) if spec.nat => self.add_nat_network(&mut nat, name, spec, bridge),
-                _ => self.add_tenant_network(&mut nat, spec),
+                Some(bridge) if spec.nat => {
+                    self.add_nat_network_to_nat_config(&mut nat, name, spec, bridge)
+                }
+                _ => self.add_tenant_network_to_nat_config(&mut nat, spec),
             }
         }
         nat
     }
 
-    fn add_nat_network(
+    fn add_nat_network_to_nat_config(
         &self,
         nat: &mut HostNatConfig,
         name: &NetworkName,
@@ -64,7 +66,7 @@ impl ManagedNetworks {
         }
     }
 
-    fn add_tenant_network(&self, nat: &mut HostNatConfig, spec: &NetworkSpec) {
+    fn add_tenant_network_to_nat_config(&self, nat: &mut HostNatConfig, spec: &NetworkSpec) {
         for &subnet in &spec.subnets {
             if let Some(bridge) = &spec.bridge {
                 nat.bridged.insert((bridge.clone(), subnet));
@@ -78,7 +80,7 @@ impl ManagedNetworks {
 
     fn connection_rate_inputs(&self) -> Option<ConnectionRateLimitInputs> {
         let size = self.conntrack_size?;
-        let default_burst = ConnectionRateLimitInputs::default_tenant_burst(size);
+        let default_burst = ConnectionRateLimitInputs::default_connection_burst_per_tenant(size);
         if default_burst == 0 {
             return None;
         }
@@ -118,7 +120,7 @@ impl HostNatConfig {
 
     /// Returns the traffic that must be accepted, so that a drop policy in iptables' FORWARD chain
     /// does not block it.
-    pub fn flows_to_accept(&self) -> Vec<SubnetTrafficMatch> {
+    pub fn list_flows_iptables_must_accept(&self) -> Vec<SubnetTrafficMatch> {
         let both_directions = |(link, subnet): &(String, IpNetwork)| {
             MatchDirection::BOTH.map(|direction| SubnetTrafficMatch {
                 link: link.clone(),

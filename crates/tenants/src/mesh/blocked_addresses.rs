@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::nft::{match_ifname, regular_chain, rule};
+use crate::nft::{build_unhooked_chain, match_ifname, rule};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::agent::per_boot_state_dir_path;
@@ -70,17 +70,17 @@ pub(crate) fn write_reused_ip_blocklist_file(
 }
 
 pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
-    [arriving_pairs_set(family), leaving_pairs_set(family)]
+    [build_inbound_reused_ip_block_set(family), build_outbound_reused_ip_block_set(family)]
 }
 
 /// Returns the set for arriving packets, whose sending host is known by the frame's source MAC.
-fn arriving_pairs_set(family: IpFamily) -> NftSet {
+fn build_inbound_reused_ip_block_set(family: IpFamily) -> NftSet {
     let name = NftSet::name_with_family_suffix("blocked-in", family);
     NftSet::new(name, &[NftDataType::Mac, NftDataType::Address(family)], &[])
 }
 
 /// Returns the set for leaving packets, whose receiving host is known by the route's next hop.
-fn leaving_pairs_set(family: IpFamily) -> NftSet {
+fn build_outbound_reused_ip_block_set(family: IpFamily) -> NftSet {
     let name = NftSet::name_with_family_suffix("blocked-out", family);
     NftSet::new(name, &[NftDataType::Address(family); 2], &[])
 }
@@ -104,16 +104,20 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
 
         let sender_and_destination =
             vec![SetKeyField::SenderMac, SetKeyField::Address(family, Destination)];
-        arriving.push(drop_if_in(arriving_pairs_set(family), sender_and_destination));
+        arriving
+            .push(drop_if_in(build_inbound_reused_ip_block_set(family), sender_and_destination));
         let next_hop_and_source =
             vec![SetKeyField::NextHop(family), SetKeyField::Address(family, Source)];
-        leaving.push(drop_if_in(leaving_pairs_set(family), next_hop_and_source));
+        leaving.push(drop_if_in(build_outbound_reused_ip_block_set(family), next_hop_and_source));
     }
 
     let [arriving_chain, leaving_chain] = CHAIN_NAMES;
     let jump = |side, chain| rule!("reused addresses" => overlay(side), NftExpr::Jump(chain));
     let jumps = [jump(Source, arriving_chain), jump(Destination, leaving_chain)];
-    let chains = [regular_chain(arriving_chain, arriving), regular_chain(leaving_chain, leaving)];
+    let chains = [
+        build_unhooked_chain(arriving_chain, arriving),
+        build_unhooked_chain(leaving_chain, leaving),
+    ];
     (jumps, chains)
 }
 
@@ -129,12 +133,12 @@ pub(crate) fn build_host_and_reused_ip_elements(
             let sender = NftValue::Mac(names::host_overlay_mac(host));
             let next_hop = NftValue::Address(names::overlay_next_hop_ip_of_host(host, family));
             elements.push(SetElement::new(
-                arriving_pairs_set(family).name,
+                build_inbound_reused_ip_block_set(family).name,
                 &[sender, NftValue::Address(ip)],
                 &[],
             ));
             elements.push(SetElement::new(
-                leaving_pairs_set(family).name,
+                build_outbound_reused_ip_block_set(family).name,
                 &[next_hop, NftValue::Address(ip)],
                 &[],
             ));

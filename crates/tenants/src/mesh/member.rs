@@ -21,7 +21,11 @@ pub struct AccessListIdentity {
 impl AccessListIdentity {
     pub fn from_record(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref().or(record.host_ifname.as_ref());
-        Self { owner: record.owner.clone(), port: port.cloned(), names: record.access_list_names() }
+        Self {
+            owner: record.owner.clone(),
+            port: port.cloned(),
+            names: record.names_matched_by_access_lists(),
+        }
     }
 
     /// Maps each address of another host's attachment to the attachment's names. Returns an empty

@@ -58,14 +58,14 @@ pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapsh
 ///
 /// If the store lacks this host, as after a wipe, takes the services from the copy in the state
 /// directory.
-pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
+pub fn read_hosts_services_and_backends(ctx: &Context) -> Result<MeshSnapshot> {
     let mut snapshot = read_from_store_or_cache(ctx, MeshPart::Services)?;
     // A host that is in no fabric has no other hosts, and so no remote backends. Its snapshot is
     // current whenever its store responds.
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         snapshot.mesh.services.backends.clear();
         snapshot.is_current = !ctx.records.is_offline();
-    } else if !lists_host(&snapshot.mesh, &ctx.host)
+    } else if !mesh_contains_host(&snapshot.mesh, &ctx.host)
         && let Some(saved) = read_saved_mesh(&ctx.state_dir)
     {
         snapshot.mesh.services = saved.services;
@@ -115,19 +115,20 @@ fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSna
     // After a restore of the store, find the hosts that have yet to rewrite their records, and do
     // so before reading the rest. A host with a running agent has republished its records, so
     // whatever is read afterwards is complete for that host.
-    let awaited = find_awaited_hosts(ctx, kv, &fabric_entries, &mesh.hosts)?;
-    read_part_from_store(&mut mesh, part, kv, &ctx.host)?;
+    let awaited = find_hosts_pending_republish(ctx, kv, &fabric_entries, &mesh.hosts)?;
+    read_mesh_part_from_store(&mut mesh, part, kv, &ctx.host)?;
 
     // A store that lacks this host was wiped or restored. Treat it as stale, so that no route to
     // another host is deleted.
-    let is_current = lists_host(&mesh, &ctx.host);
-    let mesh = finish_mesh(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
+    let is_current = mesh_contains_host(&mesh, &ctx.host);
+    let mesh =
+        merge_pending_hosts_and_filter_mesh(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
     Ok(MeshSnapshot { mesh, is_current })
 }
 
 /// Returns the hosts that have not rewritten their records since the store was restored from a
 /// backup, or `None` if `fabric_entries` show that the store was never restored.
-fn find_awaited_hosts(
+fn find_hosts_pending_republish(
     ctx: &Context,
     kv: &dyn Kv,
     fabric_entries: &[KeyValue],
@@ -144,12 +145,12 @@ fn find_awaited_hosts(
     if !awaited.is_empty() {
         let agents = host::list_running_agents(kv)?;
         let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
-        awaited.drop_resolved_hosts(stored_hosts, has_republished, unix_now_secs());
+        awaited.stop_waiting_for_resolved_hosts(stored_hosts, has_republished, unix_now_secs());
     }
     Ok(Some(awaited))
 }
 
-fn read_part_from_store(
+fn read_mesh_part_from_store(
     mesh: &mut Mesh,
     part: MeshPart<'_>,
     kv: &dyn Kv,
@@ -158,7 +159,7 @@ fn read_part_from_store(
     match part {
         MeshPart::Locations(networks) => {
             for &name in networks {
-                let entries = kv.get_prefix(&keys::network_addresses_prefix(name))?;
+                let entries = kv.get_prefix(&keys::network_addresses_key_prefix(name))?;
                 let pairs = entries.iter().map(|entry| (&entry.key[..], &entry.value));
                 let locations = decode_address_locations(own_host, pairs);
                 mesh.locations.insert(name.clone(), locations);
@@ -179,9 +180,9 @@ fn read_part_from_store(
 /// Returns the mesh from the agent's cache or, without a filled cache, from the state directory.
 fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
     match ctx.records.config().cache.as_ref() {
-        Some(cache) if cache.has_initial_list() => {
+        Some(cache) if cache.has_finished_initial_load() => {
             // Copy the entries while the cache is locked, and decode them afterwards.
-            let copied = cache.read_contents(|contents| {
+            let copied = cache.with_read_locked_contents(|contents| {
                 UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
             });
             let (decoded, _) = copied.decode(cache, &ctx.state_dir, &ctx.host);
@@ -194,7 +195,7 @@ fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
 /// Completes a mesh that was just decoded. Adds what this host has saved about the `awaited` hosts,
 /// whose records a restored store still lacks. Then drops the removed hosts and this host's own
 /// containers.
-fn finish_mesh(
+fn merge_pending_hosts_and_filter_mesh(
     mut mesh: Mesh,
     awaited: Option<&HostsPendingRepublish>,
     state_dir: &Path,
@@ -204,7 +205,7 @@ fn finish_mesh(
         awaited.merge_into_mesh(&mut mesh);
     }
     drop_removed_hosts(&mut mesh, state_dir, own_host);
-    drop_own_containers(&mut mesh, own_host);
+    remove_local_containers_from_mesh(&mut mesh, own_host);
     mesh
 }
 
@@ -219,7 +220,7 @@ fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
     backends.retain(|backend| hosts.contains_key(&backend.owner.host));
 }
 
-fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
+fn remove_local_containers_from_mesh(mesh: &mut Mesh, own_host: &str) {
     for locations in mesh.locations.values_mut() {
         locations.retain(|_, host| host != own_host);
     }
@@ -230,7 +231,7 @@ fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
     backends.retain(|backend| backend.owner.host != own_host);
 }
 
-fn lists_host(mesh: &Mesh, name: &str) -> bool {
+fn mesh_contains_host(mesh: &Mesh, name: &str) -> bool {
     let FabricHosts(hosts) = &mesh.hosts;
     hosts.contains_key(name)
 }
@@ -334,7 +335,7 @@ impl UndecodedMesh {
             if let Some(name) = keys::parse_network_name(key)
                 && record.is_ok_and(|record| record.spec.tenant.is_some())
             {
-                let entries = copy_prefix(keys::network_addresses_prefix(&name));
+                let entries = copy_prefix(keys::network_addresses_key_prefix(&name));
                 addresses.insert(name, entries);
             }
         }
@@ -353,7 +354,7 @@ impl UndecodedMesh {
             let has_republished = |name: &str| {
                 name == own_host || contents.get(&keys::running_agent_key(name)).is_some()
             };
-            awaited.drop_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
+            awaited.stop_waiting_for_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
         }
 
         // Note which state of the store this copy reflects. The time 0 means "never restored".
@@ -387,7 +388,9 @@ impl UndecodedMesh {
     ) -> (MeshStateFileContents, Option<HostsPendingRepublish>) {
         let MeshStateFileContents { mut mesh, moment } = self.saved;
         let read_address_record = |key: &[u8]| {
-            cache.read_contents(|contents| decode::<AddressRecord>(key, &contents.get(key)?).ok())
+            cache.with_read_locked_contents(|contents| {
+                decode::<AddressRecord>(key, &contents.get(key)?).ok()
+            })
         };
 
         for (name, entries) in self.addresses {
@@ -412,7 +415,8 @@ impl UndecodedMesh {
         catalog.drained.retain(|host, drain| host != own_host || drain.boot.is_none());
         mesh.services = MeshServices::from_catalog(catalog);
 
-        let mesh = finish_mesh(mesh, self.awaited.as_ref(), state_dir, own_host);
+        let mesh =
+            merge_pending_hosts_and_filter_mesh(mesh, self.awaited.as_ref(), state_dir, own_host);
         (MeshStateFileContents { mesh, moment }, self.awaited)
     }
 }

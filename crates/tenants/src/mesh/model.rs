@@ -33,7 +33,7 @@ pub struct Mesh {
 /// A change in the store that can be applied to a tenant's router directly, without comparing the
 /// router's whole state with the records.
 #[derive(Debug)]
-pub enum MeshChange {
+pub enum IncrementalRouterUpdate {
     /// The new route to an address. `None` if no other host has the address any longer.
     Route(IpAddr, Option<StaticRoute<IfName>>),
     /// An address now belongs to a container on another host, which has the given identity and

@@ -18,7 +18,7 @@ use netpipe_spec::{PortProtocol, escape_and_truncate};
 /// Returns the fabric-wide ports that this host must open, normally with one small store read.
 /// Outside a fabric there are none.
 pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(FabricPortClaims::default());
     }
 
@@ -39,7 +39,7 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
     // Keep the saved claims that a wiped or restored store may have lost.
     let missing_from_store = saved.difference(&claims);
     if !missing_from_store.is_empty() && may_store_be_incomplete(ctx)? {
-        claims.add_unclaimed(missing_from_store);
+        claims.merge_claims_for_unclaimed_ports(missing_from_store);
     }
     Ok(claims)
 }
@@ -82,7 +82,11 @@ fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restored);
     let agents = host::list_running_agents(kv)?;
     let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
-    awaited.drop_resolved_hosts(&FabricHosts::read(kv)?, has_republished, unix_now_secs());
+    awaited.stop_waiting_for_resolved_hosts(
+        &FabricHosts::read(kv)?,
+        has_republished,
+        unix_now_secs(),
+    );
     Ok(!awaited.is_empty())
 }
 
@@ -90,7 +94,7 @@ fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
 /// record must have been written. During a store outage this does nothing, and the agent reserves
 /// the ports later.
 pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let requested = FabricPortClaims::from_backends([record]);
+    let requested = FabricPortClaims::port_claims_of_backends([record]);
     if requested.is_empty() {
         return Ok(());
     }
@@ -98,7 +102,7 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
     let registry = ctx.registry()?;
     while !ctx.records.is_offline() {
         ctx.interrupt.fail_if_interrupted()?;
-        if try_to_claim(&registry, &requested)? {
+        if try_write_port_claims_to_store(&registry, &requested)? {
             break;
         }
     }
@@ -107,7 +111,10 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
 
 /// Adds `requested` to the stored port claims. Returns `false` if another process changed those
 /// between the read and the write.
-fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result<bool> {
+fn try_write_port_claims_to_store(
+    registry: &Registry<'_>,
+    requested: &FabricPortClaims,
+) -> Result<bool> {
     let (mut stored, revision) = registry.read_port_claims()?;
     // The `missing` ports are either free, or claimed for another service.
     let missing = requested.clone().difference(&stored);
@@ -125,7 +132,7 @@ fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result
     // more, so its entry is overwritten.
     stored.0.extend(missing.0);
     check_fabric_port_limit(&stored)?;
-    registry.replace_port_claims(revision, &stored)
+    registry.replace_port_claims_if_unchanged(revision, &stored)
 }
 
 /// Rejects the `wanted` ports that `stored` assigns to another service, if a backend of that
@@ -136,7 +143,7 @@ fn reject_ports_of_other_service(
     publishers: &[AttachmentRecord],
 ) -> Result<()> {
     for record in publishers {
-        let FabricPortClaims(published) = FabricPortClaims::from_backends([record]);
+        let FabricPortClaims(published) = FabricPortClaims::port_claims_of_backends([record]);
         for (port, service) in published {
             let is_claimed_by_publisher = stored.get(&port) == Some(&service);
             if is_claimed_by_publisher && wanted.contains_key(&port) {
@@ -159,8 +166,9 @@ pub fn find_backends_missing_claims(ctx: &Context) -> Result<Vec<AttachmentRecor
     }
 
     let (claims, _) = registry.read_port_claims()?;
-    backends
-        .retain(|record| !FabricPortClaims::from_backends([record]).difference(&claims).is_empty());
+    backends.retain(|record| {
+        !FabricPortClaims::port_claims_of_backends([record]).difference(&claims).is_empty()
+    });
     Ok(backends)
 }
 
@@ -181,14 +189,16 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;
         let (claims, revision) = registry.read_port_claims()?;
-        if claims.is_empty() || (ctx.fabric_overlay().is_some() && may_store_be_incomplete(ctx)?) {
+        if claims.is_empty()
+            || (ctx.local_fabric_overlay_config().is_some() && may_store_be_incomplete(ctx)?)
+        {
             break;
         }
 
         let publishers = registry.port_publishers_on_all_hosts()?;
         let mut unused = claims.clone();
         for record in &publishers.records {
-            unused = unused.difference(&FabricPortClaims::from_backends([record]));
+            unused = unused.difference(&FabricPortClaims::port_claims_of_backends([record]));
         }
 
         // Remove nothing if a record is unreadable: it may be a backend that needs one of the
@@ -196,7 +206,7 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
         if unused.is_empty() || !publishers.unreadable.is_empty() {
             break;
         }
-        if registry.replace_port_claims(revision, &claims.difference(&unused))? {
+        if registry.replace_port_claims_if_unchanged(revision, &claims.difference(&unused))? {
             return Ok(unused);
         }
     }
@@ -204,8 +214,8 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
 }
 
 pub fn describe_attachment(record: &AttachmentRecord) -> String {
-    let attachment = format!("`{}` on `{}`", record.owner.target, record.link_label());
-    match record.published_ports_service_id() {
+    let attachment = format!("`{}` on `{}`", record.owner.target, record.link_name_for_display());
+    match record.id_of_service_owning_published_ports() {
         Some((tenant, service)) => {
             format!("{attachment}, a backend of service `{service}` in tenant `{tenant}`")
         }

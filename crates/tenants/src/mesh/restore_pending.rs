@@ -36,7 +36,7 @@ impl MeshStateFileContents {
 
     /// Returns whether the saved mesh may know something that the backup lacks, because the mesh
     /// was saved after the backup and before `restore`.
-    fn may_add_to_backup(&self, restore: &RestoreRecord) -> bool {
+    fn may_be_newer_than_backup(&self, restore: &RestoreRecord) -> bool {
         let Some((last_restore_time, revision)) = self.moment else {
             return true;
         };
@@ -78,7 +78,8 @@ impl HostsPendingRepublish {
     /// Starts to wait for all hosts of the `saved` mesh. Waits for none if that mesh is no newer
     /// than the backup, or was saved after the restore.
     fn new(saved: MeshStateFileContents, restore: &RestoreRecord) -> Self {
-        let mesh = if saved.may_add_to_backup(restore) { saved.mesh } else { Mesh::default() };
+        let mesh =
+            if saved.may_be_newer_than_backup(restore) { saved.mesh } else { Mesh::default() };
         let FabricHosts(hosts) = &mesh.hosts;
         Self { restored: restore.at, unknown: hosts.keys().cloned().collect(), mesh }
     }
@@ -103,7 +104,7 @@ impl HostsPendingRepublish {
     /// - Not seen in the store since the restore, like a host that joined after the backup: stays
     ///   pending for `LOSS_RECOVERY_PERIOD_SECS`, unless another host has taken its number.
     /// - Seen in the store since the restore, but gone now: the host was removed, so the wait ends.
-    pub fn drop_resolved_hosts(
+    pub fn stop_waiting_for_resolved_hosts(
         &mut self,
         stored: &FabricHosts,
         has_republished: impl Fn(&str) -> bool,
@@ -252,7 +253,11 @@ mod tests {
         republished: &str,
         now: u64,
     ) -> Mesh {
-        awaited.drop_resolved_hosts(&stored.hosts, |name| republished.contains(name), now);
+        awaited.stop_waiting_for_resolved_hosts(
+            &stored.hosts,
+            |name| republished.contains(name),
+            now,
+        );
         awaited.merge_into_mesh(&mut stored);
         stored
     }

@@ -73,11 +73,11 @@ impl MeshServices {
             }
 
             // A backend of several services is listed under each of them, so take it only from its
-            // first service, which is the one that `published_ports_service` returns.
+            // first service, which is the one that `service_owning_published_ports` returns.
             let backends = entry
                 .backends
                 .iter()
-                .filter(|backend| backend.published_ports_service() == Some(&name));
+                .filter(|backend| backend.service_owning_published_ports() == Some(&name));
             services.backends.extend(backends.filter_map(MeshBackend::from_record_if_healthy));
         }
         services

@@ -109,7 +109,7 @@ impl<'a> NatComparison<'a> {
 
     fn into_plan(mut self) -> Result<ConvergePlan> {
         let ctx = self.ctx;
-        let forwards = self.list_forwards_to_compare()?;
+        let forwards = self.list_port_forwards_if_full_comparison()?;
         let mut undo_state = match &self.old_undo_state {
             Some(state) => state.clone(),
             None => NatUndoState::empty(ctx)?,
@@ -128,7 +128,7 @@ impl<'a> NatComparison<'a> {
         // A bridge whose setup could not be planned may not exist, so its sysctls are left out.
         sysctls.retain(|_, link| !gateways.failed_bridges.contains(link));
         changes.extend(self.plan_forwarding(host, &sysctls, &mut undo_state)?);
-        changes.extend(self.plan_bridges_iptables_and_range(host)?);
+        changes.extend(self.plan_bridge_iptables_and_snat_changes(host)?);
         changes.extend(exits.routing);
 
         // The nftables tables come first, because they filter the traffic that the other changes
@@ -156,7 +156,7 @@ impl<'a> NatComparison<'a> {
         })
     }
 
-    fn list_forwards_to_compare(&self) -> Result<BTreeSet<PortForward>> {
+    fn list_port_forwards_if_full_comparison(&self) -> Result<BTreeSet<PortForward>> {
         if !self.is_full {
             return Ok(BTreeSet::new());
         }
@@ -203,7 +203,7 @@ impl<'a> NatComparison<'a> {
         Ok(changes)
     }
 
-    fn plan_bridges_iptables_and_range(
+    fn plan_bridge_iptables_and_snat_changes(
         &self,
         host: &mut NetlinkSocket,
     ) -> Result<Vec<PlannedChange>> {
@@ -220,7 +220,7 @@ impl<'a> NatComparison<'a> {
             changes.extend(forward_policy::plan_iptables_accept_rule_changes(&self.nat)?);
         }
         // A change without steps just reports the problem.
-        if uplink_addressing::needs_range_choice(self.ctx, self.managed_networks) {
+        if uplink_addressing::must_choose_tenant_snat_range(self.ctx, self.managed_networks) {
             let description = "the range of the tenants' addresses on the host is not chosen";
             changes.push(PlannedChange::new(description.into(), Vec::new()));
         }
@@ -245,7 +245,7 @@ impl<'a> NatComparison<'a> {
         };
         let mut table = build_desired_nat_table(ctx, &self.nat, undo_state, forwards, &bridges)?;
         if self.is_full {
-            table.elements.extend(desired_guard_elements(ctx, existing)?);
+            table.elements.extend(desired_tunnel_and_store_block_elements(ctx, existing)?);
         }
         Ok(table)
     }
@@ -359,11 +359,11 @@ pub(crate) fn plan_published_port_changes(
     };
     if let Some(existing) = existing.as_ref().filter(is_intact) {
         table.elements.extend(existing_tunnel_guard_elements(existing));
-        table.elements.extend(store_guard::list_existing_elements(existing));
+        table.elements.extend(store_guard::list_existing_store_set_elements(existing));
     } else {
         let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?;
         table = build_table_with(bridges)?;
-        table.elements.extend(desired_guard_elements(ctx, existing.as_ref())?);
+        table.elements.extend(desired_tunnel_and_store_block_elements(ctx, existing.as_ref())?);
     }
 
     let table_change = plan_nat_table_change(&nat, existing, table);
@@ -390,7 +390,7 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     let forwards = list_host_port_forwards(ctx, &managed_networks, Some(&existing))?;
     let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, Some(&undo_state))?;
     let mut table = build_desired_nat_table(ctx, &nat, &undo_state, &forwards, &bridges)?;
-    table.elements.extend(desired_guard_elements(ctx, Some(&existing))?);
+    table.elements.extend(desired_tunnel_and_store_block_elements(ctx, Some(&existing))?);
     Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(&nat, Some(existing), table))))
 }
 
@@ -430,7 +430,7 @@ fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<
 }
 
 /// Returns the NAT table's set elements that keep containers out of the tunnels and the store.
-fn desired_guard_elements(
+fn desired_tunnel_and_store_block_elements(
     ctx: &Context,
     existing: Option<&NftTableSnapshot>,
 ) -> Result<Vec<SetElement>> {
@@ -447,7 +447,9 @@ fn desired_tunnel_guard_elements(
 ) -> Result<Vec<SetElement>> {
     let mut elements = Vec::new();
     // While a tunnel is being changed, its record includes the one that it replaces. Guard both.
-    for record in ctx.registry()?.tunnels()?.iter().flat_map(TunnelRecord::current_and_replaced) {
+    for record in
+        ctx.registry()?.tunnels()?.iter().flat_map(TunnelRecord::this_and_replaced_tunnel_record)
+    {
         elements.extend(tunnel_guard::build_set_elements(&record.encap, &record.peers));
     }
 
@@ -484,12 +486,16 @@ fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) 
         let value = sysctl::get(&key).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
         if value.is_some_and(|value| value != "0") {
             let value_before = "1";
-            steps.push(Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, "0"), value_before));
+            steps.push(Step::build_set_sysctl_step(
+                NetnsSide::Host,
+                Sysctl::new(key, "0"),
+                value_before,
+            ));
         }
     }
 
     let address = NetnsConfigObject::Address(link.clone(), ip);
-    steps.push(RouterStepNetns::Host.wrap_step(RouterStep::Add(address)));
+    steps.push(RouterStepNetns::Host.wrap_as_step_in_netns(RouterStep::Add(address)));
     steps
 }
 

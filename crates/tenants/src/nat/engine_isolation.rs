@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use crate::managed_network::nat::HostNatConfig;
-use crate::nft::{match_link_kind_bridge, regular_chain, rule};
+use crate::nft::{build_unhooked_chain, match_link_kind_bridge, rule};
 use ipnetwork::IpNetwork;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
@@ -108,12 +108,15 @@ impl EngineBridgeFilter {
                 bridge.owner = Some(BridgeOwner::OtherEngine);
             }
         }
-        Ok(Self::from_identified_bridges(nat_bridges, bridges))
+        Ok(Self::from_bridges_with_known_owners(nat_bridges, bridges))
     }
 
     /// Lists the allowed bridges if the host runs an unguarded Docker, and otherwise the blocked
     /// bridges. `nat_bridges` are those of netpipe's own NAT networks.
-    fn from_identified_bridges(nat_bridges: Vec<String>, mut bridges: Vec<HostBridge>) -> Self {
+    fn from_bridges_with_known_owners(
+        nat_bridges: Vec<String>,
+        mut bridges: Vec<HostBridge>,
+    ) -> Self {
         // Docker writes its rules only after it has created a bridge, so a new bridge may look
         // unprotected. One protected bridge shows that this Docker protects all of its bridges.
         let has_bridge_of = |owner| bridges.iter().any(|bridge| bridge.owner == Some(owner));
@@ -143,7 +146,7 @@ impl EngineBridgeFilter {
         };
         let rule =
             rule!("an engine's network" => match_link_kind_bridge(Destination), is_blocked, Drop);
-        regular_chain(name, vec![rule])
+        build_unhooked_chain(name, vec![rule])
     }
 }
 
@@ -265,7 +268,7 @@ fn list_cni_container_ips(
 ) -> Result<Vec<IpAddr>> {
     // Simulate a flow with empty link names, so that no link-specific rule matches it.
     let flow = SimulatedFlow::new_routed("", sample_ip, "", sample_ip);
-    let verdicts = simulator.certain_verdicts_in_chain(&flow, "filter", "FORWARD")?;
+    let verdicts = simulator.verdicts_of_surely_matching_rules(&flow, "filter", "FORWARD")?;
     if !verdicts.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into())) {
         return Ok(Vec::new());
     }
@@ -292,7 +295,7 @@ fn identify_bridge_owner_by_rules(
 ) -> Result<Option<BridgeOwner>> {
     let mut owners = Vec::new();
     for &ip in sample_ips {
-        if let Some(owner) = identify_owner_of_ip(simulator, bridge, ip)? {
+        if let Some(owner) = identify_bridge_engine_from_ip_rules(simulator, bridge, ip)? {
             owners.push(owner);
         } else if ip.is_ipv6() && owners.contains(&BridgeOwner::GuardedDocker) {
             // Docker's `"ip6tables": false` leaves IPv6 without rules, even if IPv4 is protected.
@@ -307,7 +310,7 @@ fn identify_bridge_owner_by_rules(
     Ok(owners.iter().find(needs_blocking).or(owners.first()).copied())
 }
 
-fn identify_owner_of_ip(
+fn identify_bridge_engine_from_ip_rules(
     simulator: &mut FirewallSimulator,
     bridge: &str,
     ip: IpAddr,
@@ -315,7 +318,8 @@ fn identify_owner_of_ip(
     let to_docker = NftVerdict::Jump("DOCKER".into());
     let docker_nft_chain = format!("filter-forward-in__{bridge}");
     let flow = SimulatedFlow::new_routed(bridge, ip, bridge, ip);
-    let mut verdicts_in = |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
+    let mut verdicts_in =
+        |table, chain| simulator.verdicts_of_surely_matching_rules(&flow, table, chain);
 
     // Docker before 28 jumps to its chain straight from FORWARD.
     if verdicts_in("filter", "FORWARD")?.contains(&to_docker) {

@@ -11,7 +11,8 @@ use netpipe_sys::firewall::{self, AcceptRuleMatch, SubnetTrafficMatch};
 pub(crate) fn plan_missing_iptables_accept_rules(
     nat: &HostNatConfig,
 ) -> Result<Option<PlannedChange>> {
-    let missing = firewall::missing_nat_subnet_accept_rules(&nat.flows_to_accept())?;
+    let missing =
+        firewall::missing_nat_subnet_accept_rules(&nat.list_flows_iptables_must_accept())?;
     let Some(first) = missing.first() else {
         return Ok(None);
     };
@@ -28,7 +29,7 @@ pub(crate) fn plan_missing_iptables_accept_rules(
 /// tenants have IPv4 uplinks, the rules for the uplinks' link-local range are kept, because
 /// connections from before an upgrade still need them.
 pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<PlannedChange>> {
-    let flows = nat.flows_to_accept();
+    let flows = nat.list_flows_iptables_must_accept();
     let mut changes = Vec::from_iter(plan_missing_iptables_accept_rules(nat)?);
 
     let is_needed = |flow: &SubnetTrafficMatch| {

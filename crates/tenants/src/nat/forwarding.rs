@@ -107,17 +107,17 @@ pub(crate) fn required_forwarding_sysctls(
     Ok(needed)
 }
 
-fn sysctl_write_steps(sysctl: Sysctl, value_before: &str) -> Vec<Step> {
-    vec![Step::new_set_sysctl(NetnsSide::Host, sysctl, value_before)]
+fn build_host_sysctl_write_steps(sysctl: Sysctl, value_before: &str) -> Vec<Step> {
+    vec![Step::build_set_sysctl_step(NetnsSide::Host, sysctl, value_before)]
 }
 
 fn plan_sysctl_enable(key: &str) -> PlannedChange {
-    let steps = sysctl_write_steps(Sysctl::new(key, "1"), "0");
+    let steps = build_host_sysctl_write_steps(Sysctl::new(key, "1"), "0");
     PlannedChange::new(format!("the sysctl `{key}` is not 1"), steps)
 }
 
 fn plan_sysctl_disable(key: &str) -> PlannedChange {
-    let steps = sysctl_write_steps(Sysctl::new(key, "0"), "1");
+    let steps = build_host_sysctl_write_steps(Sysctl::new(key, "0"), "1");
     PlannedChange::new(format!("the sysctl `{key}` is 1, but no network needs it"), steps)
 }
 
@@ -281,7 +281,7 @@ fn plan_global_ipv6_enable(
     host: &mut NetlinkSocket,
     undo_state: &mut NatUndoState,
 ) -> Result<PlannedChange> {
-    let steps = with_ipv6_planner(host, |planner| {
+    let steps = run_ipv6_forwarding_planner(host, |planner| {
         undo_state.ipv6 = planner.sysctls_to_save();
         // The planner was made for direct routes. NAT has no route, so it passes a stand-in for the
         // route's link, and no saved values.
@@ -295,7 +295,7 @@ fn plan_global_ipv6_disable(
     host: &mut NetlinkSocket,
     undo_state: &mut NatUndoState,
 ) -> Result<Option<PlannedChange>> {
-    let steps = with_ipv6_planner(host, |planner| {
+    let steps = run_ipv6_forwarding_planner(host, |planner| {
         let saved = std::mem::take(&mut undo_state.ipv6);
         // The final empty slice lists the other direct routes that still need forwarding: there are
         // none.
@@ -305,7 +305,7 @@ fn plan_global_ipv6_disable(
     Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
 }
 
-fn with_ipv6_planner(
+fn run_ipv6_forwarding_planner(
     host: &mut NetlinkSocket,
     plan: impl FnOnce(&ForwardingPlanner<'_>) -> Vec<Step>,
 ) -> Result<Vec<Step>> {

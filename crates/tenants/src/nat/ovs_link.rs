@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_context::links;
 use netpipe_host::nat_undo::{NatUndoState, OvsGatewayLink};
 use netpipe_host::ovs_port_owner::is_netpipe_bridge;
-use netpipe_host::ownership::AwaitedLink;
+use netpipe_host::ownership::UnavailableForeignLink;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_spec::IfName;
@@ -39,12 +39,12 @@ pub(super) fn plan_link_up(
     // Release 0.6.0 noted only the gateways.
     let is_gateway = |ip: &IpNetwork| old_state.addresses.contains(&(name.clone(), *ip));
     if !link.up && (known.is_some() || addresses.iter().any(is_gateway)) {
-        return Err(AwaitedLink::Down(name.clone()).to_error());
+        return Err(UnavailableForeignLink::Down(name.clone()).to_error());
     }
 
     let noted = known.copied().unwrap_or(OvsGatewayLink { index: link.index, was_down: !link.up });
     undo_state.ovs_links.insert(name.clone(), noted);
-    Ok((!link.up).then(|| Step::new_link_up(NetnsSide::Host, name)))
+    Ok((!link.up).then(|| Step::build_link_up_step(NetnsSide::Host, name)))
 }
 
 /// Plans setting down the links that NAT has set up and needs no more, unless the host has come to use them.

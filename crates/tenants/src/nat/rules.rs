@@ -22,10 +22,10 @@ use super::{store_guard, tunnel_guard};
 use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
-    LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain, build_table,
-    build_unsolicited_input_drop_rules, ipv4_loopback_subnet, link_local_subnets, match_ifname,
-    match_ipv6, match_link_kind_bridge, match_not_ifname, published_port_dnat_rules, regular_chain,
-    rule,
+    LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, build_hooked_base_chain,
+    build_table, build_unhooked_chain, build_unsolicited_input_drop_rules, ipv4_loopback_subnet,
+    link_local_subnets, match_ifname, match_ipv6, match_link_kind_bridge, match_not_ifname,
+    published_port_dnat_rules, rule,
 };
 use crate::{access, connection_rate_limit, uplink_seal};
 use netpipe_plan::router::DnatPortMapKind;
@@ -93,34 +93,44 @@ impl HostNatConfig {
             self.build_rules_after_snat(&tunnel_chain, inter_bridge_chain.as_ref());
 
         let mut chains = vec![
-            base_chain(
+            build_hooked_base_chain(
                 "source",
                 NfHook::Prerouting,
                 RAW_PRIORITY,
                 self.build_raw_prerouting_rules(),
             ),
-            base_chain(
+            build_hooked_base_chain(
                 "publish",
                 NfHook::Prerouting,
                 DSTNAT_PRIORITY,
                 self.build_prerouting_dnat_rules(),
             ),
-            base_chain("publish_own", NfHook::Output, DSTNAT_PRIORITY, build_output_dnat_rules()),
-            base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
-            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
-            base_chain(
+            build_hooked_base_chain(
+                "publish_own",
+                NfHook::Output,
+                DSTNAT_PRIORITY,
+                build_output_dnat_rules(),
+            ),
+            build_hooked_base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
+            build_hooked_base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
+            build_hooked_base_chain(
                 "clients",
                 NfHook::Postrouting,
                 EARLY_SRCNAT_PRIORITY,
                 self.build_keep_source_ip_rules(),
             ),
-            base_chain(
+            build_hooked_base_chain(
                 "translate",
                 NfHook::Postrouting,
                 LATE_SRCNAT_PRIORITY,
                 self.build_masquerade_rules(),
             ),
-            base_chain("leaving", NfHook::Postrouting, AFTER_SRCNAT_PRIORITY, after_snat_rules),
+            build_hooked_base_chain(
+                "leaving",
+                NfHook::Postrouting,
+                AFTER_SRCNAT_PRIORITY,
+                after_snat_rules,
+            ),
             tunnel_chain,
             engine_chain,
             store_guard::build_drop_chain(),
@@ -156,7 +166,7 @@ impl HostNatConfig {
         }
 
         let nat_subnets = Vec::from_iter(self.masqueraded_bridge_subnets());
-        rules.extend(store_guard::build_jump_rules(&nat_subnets));
+        rules.extend(store_guard::build_jumps_to_store_drop_chain(&nat_subnets));
 
         // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
         // no longer drop them as martians.
@@ -204,7 +214,8 @@ impl HostNatConfig {
     /// Builds the rules that run before conntrack. They unseal routers' packets, drop containers'
     /// packets from or to a loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
-        let mut rules = uplink_seal::build_unseal_rules(self.needs_forwarding(true));
+        let mut rules =
+            uplink_seal::build_rules_restoring_mangled_packets(self.needs_forwarding(true));
         for side in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
                 let loopback_precheck = NftExpr::MayBeLoopback(side);
@@ -242,7 +253,7 @@ impl HostNatConfig {
 
         // Close a fabric's store to the NAT networks, and those to connections from other links.
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
-            rules.push(store_guard::build_fabric_marker_rule(bridge, subnet));
+            rules.push(store_guard::build_store_packet_ttl_mark_rule(bridge, subnet));
             rules.extend(self.build_inbound_block_rules(bridge, subnet));
         }
 
@@ -319,7 +330,7 @@ impl HostNatConfig {
         rules.extend(ndp_matches.map(|term| rule!("neighbour discovery" => term, Accept)));
 
         rules.push(rule!("the host is no router" => Drop));
-        regular_chain("between_bridges", rules)
+        build_unhooked_chain("between_bridges", rules)
     }
 
     /// Builds the rules that stop other programs from masquerading a tenant's clients, because the

@@ -32,14 +32,14 @@ impl StoreEndpoints {
         let with_own_store = membership.filter(|membership| membership.etcd.is_none());
         let urls = match with_own_store {
             Some(_) => Vec::new(),
-            None => list_urls(ctx),
+            None => list_store_endpoint_urls(ctx),
         };
         // Without URLs, this forgets the names of a former store.
         let resolved = resolve_urls(ctx, &urls);
 
         if let Some(membership) = with_own_store {
             let fabric = &membership.fabric;
-            let ports = BTreeSet::from([fabric.client_port(), fabric.peer_port()]);
+            let ports = BTreeSet::from([fabric.store_client_port(), fabric.store_raft_peer_port()]);
             return Ok(Self { local_ports: ports.clone(), fabric_ports: ports, ..Self::default() });
         }
 
@@ -68,13 +68,13 @@ impl StoreEndpoints {
             addresses.extend(earlier.iter().copied().filter(has_port));
             if !addresses.iter().any(has_port) {
                 let port = port.unwrap_or(DEFAULT_CLIENT_PORT);
-                endpoints.unresolved_ports.extend(add_peer_port(port));
+                endpoints.unresolved_ports.extend(client_port_with_default_peer_port(port));
             }
         }
 
         for address in addresses {
             let ip = address.ip().to_canonical();
-            for port in add_peer_port(address.port()) {
+            for port in client_port_with_default_peer_port(address.port()) {
                 endpoints.addresses.insert((ip, port).into());
                 if ip.is_loopback() || ip.is_unspecified() || host_ips.contains(&ip) {
                     endpoints.local_ports.insert(port);
@@ -85,7 +85,7 @@ impl StoreEndpoints {
     }
 }
 
-fn add_peer_port(port: u16) -> impl Iterator<Item = u16> {
+fn client_port_with_default_peer_port(port: u16) -> impl Iterator<Item = u16> {
     let peer_port = (port == DEFAULT_CLIENT_PORT).then_some(DEFAULT_PEER_PORT);
     [port].into_iter().chain(peer_port)
 }
@@ -93,11 +93,11 @@ fn add_peer_port(port: u16) -> impl Iterator<Item = u16> {
 /// Returns the file in which the host's own member lists the other members, if there is one.
 pub fn find_members_file(ctx: &Context) -> Option<PathBuf> {
     let socket = local_member::host_store_socket_path(&ctx.state_dir);
-    Some(local_member::members_file_path(&socket)).filter(|path| path.exists())
+    Some(local_member::path_of_member_urls_file(&socket)).filter(|path| path.exists())
 }
 
 /// Returns the store's URLs, including those of this host's own member and of its peers.
-fn list_urls(ctx: &Context) -> Vec<MemberEndpointUrl> {
+fn list_store_endpoint_urls(ctx: &Context) -> Vec<MemberEndpointUrl> {
     let Some(config) = ctx.records.shared_store_config() else {
         return Vec::new();
     };

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use ipnetwork::IpNetwork;
 
 use super::store_endpoints::StoreEndpoints;
-use crate::nft::{link_local_subnets, match_ifname, regular_chain, rule};
+use crate::nft::{build_unhooked_chain, link_local_subnets, match_ifname, rule};
 use crate::underlay_firewall::desired::TENANT_MARKER_TTL;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -44,7 +44,7 @@ pub(crate) fn build_nft_sets() -> Vec<NftSet> {
     sets
 }
 
-fn match_port_in(set: &str) -> NftExpr {
+fn build_destination_port_set_match(set: &str) -> NftExpr {
     let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
     NftExpr::In(set.into(), key)
 }
@@ -58,16 +58,18 @@ pub(crate) fn build_drop_chain() -> NftChain {
         let set = NftSet::name_with_family_suffix(STORE, family);
         rules.push(rule!(comment => NftExpr::In(set, key), Drop));
     }
-    rules.push(rule!(comment => match_port_in(LOCAL_PORTS_SET), NftExpr::ToLocal, Drop));
     rules.push(
-        rule!("the store's name does not resolve" => match_port_in(UNRESOLVED_PORTS_SET), Drop),
+        rule!(comment => build_destination_port_set_match(LOCAL_PORTS_SET), NftExpr::ToLocal, Drop),
     );
-    regular_chain(STORE, rules)
+    rules.push(
+        rule!("the store's name does not resolve" => build_destination_port_set_match(UNRESOLVED_PORTS_SET), Drop),
+    );
+    build_unhooked_chain(STORE, rules)
 }
 
 /// Builds the rules that send containers' new connections to the drop chain. A bridge may also carry
 /// other hosts, so only the subnets of its NAT networks count.
-pub(super) fn build_jump_rules(nat_subnets: &[(&str, IpNetwork)]) -> Vec<NftRule> {
+pub(super) fn build_jumps_to_store_drop_chain(nat_subnets: &[(&str, IpNetwork)]) -> Vec<NftRule> {
     let from_tenant = match_ifname(Source, UPLINK_IFNAME_PATTERN);
     let mut rules = vec![rule!("containers" => from_tenant, Jump(STORE))];
 
@@ -83,18 +85,18 @@ pub(super) fn build_jump_rules(nat_subnets: &[(&str, IpNetwork)]) -> Vec<NftRule
 
 /// Builds the `forward` rule that marks a NAT network's packets for the ports of a fabric's own
 /// store. Each host of the fabric drops them, at any of its addresses, and other machines do not.
-pub(super) fn build_fabric_marker_rule(bridge: &str, subnet: IpNetwork) -> NftRule {
+pub(super) fn build_store_packet_ttl_mark_rule(bridge: &str, subnet: IpNetwork) -> NftRule {
     let from_bridge = match_ifname(Source, bridge);
-    let to_port = match_port_in(FABRIC_PORTS_SET);
+    let to_port = build_destination_port_set_match(FABRIC_PORTS_SET);
     let mark = NftExpr::SetHops(IpFamily::from_ip(subnet.ip()), TENANT_MARKER_TTL);
     rule!("the fabric's store" => to_port, from_bridge, Within(Source, subnet), mark)
 }
 
-/// Like `build_fabric_marker_rule`, but for all packets that match `from`.
-pub(crate) fn build_fabric_marker_rules_for_link(from: &NftExpr) -> [NftRule; 2] {
+/// Like `build_store_packet_ttl_mark_rule`, but for all packets that match `from`.
+pub(crate) fn build_store_ttl_mark_rules_for_link(from: &NftExpr) -> [NftRule; 2] {
     IpFamily::ALL.map(|family| {
         let mark = NftExpr::SetHops(family, TENANT_MARKER_TTL);
-        rule!("the fabric's store" => from.clone(), match_port_in(FABRIC_PORTS_SET), mark)
+        rule!("the fabric's store" => from.clone(), build_destination_port_set_match(FABRIC_PORTS_SET), mark)
     })
 }
 
@@ -103,7 +105,7 @@ pub(crate) fn build_set_elements(
     ctx: &Context,
     existing: Option<&NftTableSnapshot>,
 ) -> Result<Vec<SetElement>> {
-    let closed = existing.into_iter().flat_map(list_existing_elements);
+    let closed = existing.into_iter().flat_map(list_existing_store_set_elements);
     let closed = Vec::from_iter(closed.filter_map(|element| parse_address_element(&element)));
     let endpoints = StoreEndpoints::find(ctx, &closed)?;
 
@@ -125,7 +127,9 @@ pub(crate) fn build_set_elements(
     Ok(elements)
 }
 
-pub(crate) fn list_existing_elements(table: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
+pub(crate) fn list_existing_store_set_elements(
+    table: &NftTableSnapshot,
+) -> impl Iterator<Item = SetElement> {
     let elements = table.elements.iter();
     elements.filter(|element| element.set.starts_with(STORE)).cloned()
 }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::nft::{regular_chain, rule};
+use crate::nft::{build_unhooked_chain, rule};
 use netpipe_spec::TunnelEncapParams;
 use netpipe_sys::firewall::NftExpr::{self, Drop};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
@@ -68,7 +68,7 @@ pub(crate) fn build_drop_from_containers_chain() -> NftChain {
         let header = NftExpr::Bits(offset, vec![0xff; signature.len()], signature.to_vec());
         rules.push(rule!(comment => port, header, Drop));
     }
-    regular_chain("tunnels", rules)
+    build_unhooked_chain("tunnels", rules)
 }
 
 /// Returns the set elements for a tunnel. `peers` are its remote ends in addition to the one in

@@ -29,25 +29,28 @@ use netpipe_sys::route::{policy_routing, static_route};
 /// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-pub(crate) fn needs_range_choice(ctx: &Context, managed_networks: &ManagedNetworks) -> bool {
+pub(crate) fn must_choose_tenant_snat_range(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> bool {
     tenant_snat_range::read_saved(ctx).is_none()
         && managed_networks.nat_config().has_ipv4_tenant_uplinks()
 }
 
-/// Chooses and saves the tenants' address range if `needs_range_choice` is true, and returns
+/// Chooses and saves the tenants' address range if `must_choose_tenant_snat_range` is true, and returns
 /// whether it did. The caller must hold the routes lock.
-pub(crate) fn choose_and_store_range(
+pub(crate) fn choose_and_save_tenant_snat_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
 ) -> Result<bool> {
-    if !needs_range_choice(ctx, managed_networks) {
+    if !must_choose_tenant_snat_range(ctx, managed_networks) {
         return Ok(false);
     }
 
     managed_networks.snat_range = choose_tenant_snat_range(ctx, managed_networks)?;
     // Existing tenants already have traffic, so add the routes and accept rules for their new
     // addresses before any table uses those addresses.
-    if has_used_nat(ctx) {
+    if is_nat_set_up_on_host(ctx) {
         let mut changes = plan_missing_routes_to_snat_ips(ctx, managed_networks)?;
         changes.extend(super::forward_policy::plan_missing_iptables_accept_rules(
             &managed_networks.nat_config(),
@@ -61,13 +64,13 @@ pub(crate) fn choose_and_store_range(
 
 /// Returns whether netpipe's NAT is set up on this host, as its undo state file shows. That file is
 /// removed when NAT is taken down.
-fn has_used_nat(ctx: &Context) -> bool {
+fn is_nat_set_up_on_host(ctx: &Context) -> bool {
     nat_undo::state_file_exists(ctx)
 }
 
 /// Deletes the saved address range once no tenant has outbound access over IPv4. Keeps the range
 /// while a router exists whose tenant has no network records.
-pub(crate) fn release_range_if_unused(
+pub(crate) fn delete_saved_snat_range_if_unused(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
 ) -> Result<()> {
@@ -124,20 +127,21 @@ fn choose_tenant_snat_range(
     let used = list_subnets_used_on_host(ctx, &mut host, managed_networks)?;
     let private = TenantSnatRange::choose_unused(&used);
 
-    if !has_used_nat(ctx) {
+    if !is_nat_set_up_on_host(ctx) {
         return Ok(private);
     }
 
     // Simulate the firewall for both ranges: a rule may accept the link-local range as part of a
     // wider subnet, or through a set. A failed simulation, `None`, counts as the lowest number.
-    let private_blockers = count_blocking_rules_with_range(ctx, managed_networks, private);
-    let link_local_blockers = count_blocking_rules_with_range(ctx, managed_networks, link_local);
+    let private_blockers = set_snat_range_and_count_blocking_rules(ctx, managed_networks, private);
+    let link_local_blockers =
+        set_snat_range_and_count_blocking_rules(ctx, managed_networks, link_local);
     Ok(if private_blockers > link_local_blockers { link_local } else { private })
 }
 
 /// Sets the range of `managed_networks` to `range`, and counts the firewall rules that then block
 /// outbound access. Returns `None` if the firewall cannot be simulated.
-fn count_blocking_rules_with_range(
+fn set_snat_range_and_count_blocking_rules(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
     range: TenantSnatRange,
@@ -145,8 +149,12 @@ fn count_blocking_rules_with_range(
     managed_networks.snat_range = range;
     let mut collector = FirewallBlockerCollector::new(ctx).ok()?;
     for name in managed_networks.networks.keys() {
-        crate::firewall_check::check_outbound_access(&mut collector, managed_networks, name)
-            .ok()?;
+        crate::firewall_check::collect_outbound_firewall_blockers(
+            &mut collector,
+            managed_networks,
+            name,
+        )
+        .ok()?;
     }
     Some(collector.blockers.len())
 }
@@ -160,7 +168,7 @@ fn list_subnets_used_on_host(
     let mut used = list_host_route_destinations(ctx)?;
     used.extend(links::list_addresses(host)?.iter().map(|address| address.ip));
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
-    if ctx.fabric_overlay().is_some() {
+    if ctx.local_fabric_overlay_config().is_some() {
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
     }
@@ -179,7 +187,7 @@ fn list_subnets_used_on_host(
 /// such rules are often just meant to stop forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let range = names::uplink_supernet(IpFamily::V4);
-    let had_nat = has_used_nat(ctx);
+    let had_nat = is_nat_set_up_on_host(ctx);
     // Addresses are compared without their prefix length, so `169.254.0.0` stands for
     // `169.254.0.0/16`.
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
@@ -235,7 +243,10 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
         };
         let is_missing = matches!(&route, NetnsConfigObject::Route(route) if !routed_destinations.contains(&route.to));
         if is_missing && is_uplink_ready(&mut host, tenant_number, &link_by_address)? {
-            changes.push(PlannedChange::for_missing_object(&RouterStepNetns::Host, &route));
+            changes.push(PlannedChange::change_adding_missing_netns_object(
+                &RouterStepNetns::Host,
+                &route,
+            ));
         }
     }
     Ok(changes)

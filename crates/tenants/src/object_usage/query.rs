@@ -32,8 +32,8 @@ impl SharedObjectRecord {
             }
             SharedObjectName::Bridge(name) => {
                 // Ignore a record that only describes the VLANs of the bridge's ports.
-                let record =
-                    bridge_record::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
+                let record = bridge_record::find(ctx, name)?
+                    .filter(BridgeRecord::has_bridge_config_or_topology);
                 record.map(Box::new).map(Self::Bridge)
             }
             SharedObjectName::Tunnel(name) => {
@@ -104,10 +104,16 @@ impl<'a> ObjectUsageReader<'a> {
             ..ObjectUsage::default()
         };
 
-        add_compose_users(&mut usage, &engine_records.services, object);
-        add_docker_users(ctx, &mut usage, &engine_records.docker_networks, object, record)?;
+        collect_compose_services_using_object(&mut usage, &engine_records.services, object);
+        collect_docker_networks_using_object(
+            ctx,
+            &mut usage,
+            &engine_records.docker_networks,
+            object,
+            record,
+        )?;
         if let Some(SharedObjectRecord::Network(_, network)) = record {
-            add_address_pool_users(&mut usage, network);
+            collect_ipam_pools_using_network(&mut usage, network);
         }
         if engine_records.unreadable_records_mention(object_name(object)) {
             usage.engines.push(ObjectUser::Unreadable);
@@ -140,7 +146,7 @@ fn object_name(object: &SharedObjectName) -> &str {
     }
 }
 
-fn add_docker_users(
+fn collect_docker_networks_using_object(
     ctx: &Context,
     usage: &mut ObjectUsage,
     docker_networks: &[DockerNetworkRecord],
@@ -181,7 +187,7 @@ fn docker_network_uses_object(
 
 /// Adds the Compose services that use `object` to `usage`, except those that have been taken down.
 /// Notes whether one of them has created the object.
-fn add_compose_users(
+fn collect_compose_services_using_object(
     usage: &mut ObjectUsage,
     services: &[ComposeServiceRecord],
     object: &SharedObjectName,
@@ -200,14 +206,14 @@ fn add_compose_users(
     }
 }
 
-fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
+fn collect_ipam_pools_using_network(usage: &mut ObjectUsage, network: &NetworkRecord) {
     for user in &network.users {
         // Only a network that was created for an engine lists users.
         usage.is_created_by_engine = true;
         // The list also has entries that are not pools: the placeholder that remains after the last
-        // pool, and the Docker networks that declared the network, which `add_docker_users` counts.
+        // pool, and the Docker networks that declared the network, which `collect_docker_networks_using_object` counts.
         let is_pool = user != NetworkRecord::PLACEHOLDER_USER
-            && DockerNetworkRecord::user_id_to_key(user).is_none();
+            && DockerNetworkRecord::user_id_to_docker_network_key(user).is_none();
         if is_pool {
             usage.engines.push(ObjectUser::Pool(user.clone()));
         }
@@ -239,7 +245,7 @@ pub fn links_and_networks_of_docker_network(
     docker_network: &DockerNetworkRecord,
 ) -> Result<Vec<(SharedObjectName, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker_network)?;
-    for (name, network) in ctx.registry()?.network_record_results()? {
+    for (name, network) in ctx.registry()?.list_networks_with_decode_errors()? {
         if network.is_ok_and(|network| {
             docker_network_uses_netpipe_network(docker_network, &name, &network)
         }) {
@@ -297,7 +303,7 @@ fn docker_network_uses_netpipe_network(
         // netpipe may have created the Docker network itself, and `network del` must still succeed
         // then. So count only a Docker network whose own creation or options asked for this network.
         return docker_network.tenant_network_name().as_ref() == Some(name)
-            || network.users.contains(&docker_network.network_user_id());
+            || network.users.contains(&docker_network.id_in_network_user_list());
     }
 
     if let Ok(LinkArg::Network(referenced_name)) = docker_network.link_arg() {

@@ -32,7 +32,7 @@ impl ManagedNetworks {
     ///
     /// Leaves out detaching attachments, and networks without outbound access. If an inconsistent
     /// store has given a port to two attachments, the first keeps it.
-    fn publishers_by_host_port<'u>(
+    fn group_attachments_by_published_port<'u>(
         &'u self,
         attachments: &'u [AttachmentRecord],
     ) -> BTreeMap<HostPort, PortPublishers<'u>> {
@@ -46,10 +46,10 @@ impl ManagedNetworks {
             // A container that is a service's backend publishes its ports for that service. Ports
             // that every host of the fabric opens are not handled here.
             let tenant = spec.tenant.as_ref();
-            let service = record.published_ports_service();
+            let service = record.service_owning_published_ports();
             let local_ports = record.publish.iter().filter(|port| !port.fabric);
             let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
-            for forward in build_direct_forwards(local_ports, &addresses) {
+            for forward in build_forwards_to_container_ips(local_ports, &addresses) {
                 let host_port = HostPort {
                     ipv6: forward.to.is_ipv6(),
                     transport: forward.transport,
@@ -76,7 +76,7 @@ impl ManagedNetworks {
     /// Builds the host's and the routers' port forwards for the `attachments` of one host.
     /// Fabric-wide ports are left out.
     pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
-        let publishers_by_port = self.publishers_by_host_port(attachments);
+        let publishers_by_port = self.group_attachments_by_published_port(attachments);
         let mut uplink_ports = UplinkPortAllocator::new(&publishers_by_port);
 
         let mut maps = PortForwardMaps::default();
@@ -128,7 +128,7 @@ pub fn has_tenant_or_published_ports(record: &AttachmentRecord) -> bool {
 
 /// Returns forwards that send `ports` directly to the first of `addresses` in each IP family, as if
 /// no router were in between.
-pub(crate) fn build_direct_forwards<'p>(
+pub(crate) fn build_forwards_to_container_ips<'p>(
     ports: impl IntoIterator<Item = &'p PortMapping>,
     addresses: &[IpAddr],
 ) -> Vec<PortForward> {
@@ -188,7 +188,7 @@ struct UplinkPort<'u> {
 }
 
 impl<'u> UplinkPort<'u> {
-    fn with_number_of(tenant: &'u TenantName, host_port: HostPort) -> Self {
+    fn from_tenant_and_host_port(tenant: &'u TenantName, host_port: HostPort) -> Self {
         Self {
             tenant,
             ipv6: host_port.ipv6,
@@ -212,7 +212,7 @@ impl<'u> UplinkPortAllocator<'u> {
         let mut preferred = BTreeSet::new();
         for (&host_port, publishers) in publishers_by_port {
             if let Some(tenant) = publishers.tenant {
-                preferred.insert(UplinkPort::with_number_of(tenant, host_port));
+                preferred.insert(UplinkPort::from_tenant_and_host_port(tenant, host_port));
             }
         }
         Self { preferred, assigned: BTreeSet::new() }
@@ -220,7 +220,7 @@ impl<'u> UplinkPortAllocator<'u> {
 
     /// Returns the number of the uplink port for `host_port`, or `None` if no port is left.
     fn assign(&mut self, tenant: &'u TenantName, host_port: HostPort) -> Option<u16> {
-        let same_number = UplinkPort::with_number_of(tenant, host_port);
+        let same_number = UplinkPort::from_tenant_and_host_port(tenant, host_port);
         let substitutes = (1..=u16::MAX)
             .rev()
             .map(|number| UplinkPort { number, ..same_number })

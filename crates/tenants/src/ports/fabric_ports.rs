@@ -85,7 +85,9 @@ impl LocalFabricPorts {
         let mut local_ports = Self::default();
         // A backend on this host may have a port that the store does not list yet, as during an
         // outage.
-        claims.add_unclaimed(FabricPortClaims::from_backends(publishers));
+        claims.merge_claims_for_unclaimed_ports(FabricPortClaims::port_claims_of_backends(
+            publishers,
+        ));
         if claims.is_empty() {
             return Ok(local_ports);
         }
@@ -299,9 +301,9 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     // The routes that lead replies back to the other hosts come and go together with the table.
     let step_netns = RouterStepNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
     let plan_route = if needs_table {
-        PlannedChange::for_missing_object
+        PlannedChange::change_adding_missing_netns_object
     } else {
-        PlannedChange::for_extra_object
+        PlannedChange::change_deleting_extra_netns_object
     };
     let routes = managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh_snapshot.mesh.hosts);
     let routes = routes.iter().map(|route| plan_route(&step_netns, route));

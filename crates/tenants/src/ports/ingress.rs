@@ -10,8 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::desired::to_l4_protocol;
 use crate::managed_network::ManagedNetworks;
 use crate::nft::{
-    FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, base_chain, build_table, match_ifname,
-    match_not_ifname, regular_chain, rule,
+    FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, build_hooked_base_chain, build_table,
+    build_unhooked_chain, match_ifname, match_not_ifname, rule,
 };
 use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
 use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward};
@@ -112,7 +112,7 @@ impl ManagedNetworks {
         let overlay = self.overlay.as_ref()?;
         let senders_chain = build_ingress_connmark_chain(overlay, hosts);
         let zones_chain = build_conntrack_zone_chain(overlay, hosts);
-        let members_chain = self.build_member_source_check_chain(tenant);
+        let members_chain = self.build_container_source_ip_check_chain(tenant);
 
         let source_rules = build_external_client_rules(zones_chain.name);
         let arriving_rules = build_prerouting_set_mark_nft_rules(senders_chain.name);
@@ -131,12 +131,27 @@ impl ManagedNetworks {
         let clear_mark_rules = vec![rule!("the mark stays here" => to_other_host(), clear_fwmark)];
 
         let chains = vec![
-            base_chain("source", NfHook::Prerouting, BEFORE_SOURCE_CHECK_PRIORITY, source_rules),
-            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, arriving_rules),
-            base_chain("own", NfHook::Output, MANGLE_PRIORITY, own_reply_rules),
-            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
-            base_chain("leaving", NfHook::Postrouting, MANGLE_PRIORITY, clear_mark_rules),
-            base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, snat_rules),
+            build_hooked_base_chain(
+                "source",
+                NfHook::Prerouting,
+                BEFORE_SOURCE_CHECK_PRIORITY,
+                source_rules,
+            ),
+            build_hooked_base_chain(
+                "arriving",
+                NfHook::Prerouting,
+                MANGLE_PRIORITY,
+                arriving_rules,
+            ),
+            build_hooked_base_chain("own", NfHook::Output, MANGLE_PRIORITY, own_reply_rules),
+            build_hooked_base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
+            build_hooked_base_chain(
+                "leaving",
+                NfHook::Postrouting,
+                MANGLE_PRIORITY,
+                clear_mark_rules,
+            ),
+            build_hooked_base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, snat_rules),
             senders_chain,
             zones_chain,
             members_chain,
@@ -146,14 +161,14 @@ impl ManagedNetworks {
 
     /// Builds the chain that lets containers send to other hosts only from the tenant's subnets. The
     /// receiving host would mistake any other source address for an external client.
-    fn build_member_source_check_chain(&self, tenant: &TenantName) -> NftChain {
+    fn build_container_source_ip_check_chain(&self, tenant: &TenantName) -> NftChain {
         let mut rules: Vec<_> = self
             .networks_of_tenant(tenant)
             .flat_map(|(_, spec)| &spec.subnets)
             .map(|subnet| rule!("members" => Within(Source, *subnet), Accept))
             .collect();
         rules.push(rule!("nobody sends as a client" => Drop));
-        regular_chain("members", rules)
+        build_unhooked_chain("members", rules)
     }
 }
 
@@ -176,7 +191,7 @@ fn match_overlay_link(side: PacketSide) -> NftExpr {
 /// source address check.
 ///
 /// The mark cannot be forged, because the kernel clears marks when a packet enters a namespace.
-pub(crate) fn source_check_exemption_rule() -> NftRule {
+pub(crate) fn build_source_check_exemption_rule() -> NftRule {
     rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
 }
 
@@ -244,7 +259,7 @@ fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHost
     let mut rules =
         Vec::from_iter(overlay.peer_hosts(hosts).map(|(node, _)| record_sender(node.number)));
     rules.push(rule!("no way back" => Drop));
-    regular_chain("senders", rules)
+    build_unhooked_chain("senders", rules)
 }
 
 /// Builds the chain that gives each ingress host's clients a separate conntrack zone.
@@ -258,7 +273,7 @@ fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts)
         rule!("a host" => from, NftExpr::Mark(FwmarkExpr::ClientZone(host_number)), Accept)
     };
     let rules = overlay.peer_hosts(hosts).map(|(node, _)| zone(node.number));
-    regular_chain("zones", rules.collect())
+    build_unhooked_chain("zones", rules.collect())
 }
 
 /// Builds the SNAT rules for this host's own clients of a backend on another host.

@@ -104,7 +104,7 @@ pub fn sync_sockets_with_published_ports(
 /// Takes over the sockets that the previous agent has left in systemd's store, by their names.
 fn take_sockets_of_previous_agent() -> BTreeMap<String, OwnedFd> {
     let mut sockets = BTreeMap::new();
-    for name in fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX) {
+    for name in fd_store::list_unclaimed_inherited_fd_names(fd_store::RESERVED_PORT_FD_PREFIX) {
         if let Some((socket, _)) = fd_store::claim_inherited_fd(&name) {
             sockets.insert(name, socket);
         }
@@ -161,7 +161,7 @@ fn list_ports_to_bind(
     published: &[AttachmentRecord],
 ) -> Result<BTreeSet<SocketKey>> {
     let mut ranges = list_free_fabric_ports(ctx)?;
-    ranges.extend(list_attachment_ports(published));
+    ranges.extend(list_attachment_ports_to_reserve(published));
     ranges.sort_by_key(|range| range.ports.len());
 
     // Use at most a quarter of the process's file descriptors.
@@ -191,7 +191,7 @@ fn list_free_fabric_ports(ctx: &Context) -> Result<Vec<PublishedRange>> {
 
 /// Returns the attachments' ports, except the single-host ports of Podman and CNI runtimes. Those
 /// runtimes bind their ports themselves, some only after calling netpipe.
-fn list_attachment_ports(published: &[AttachmentRecord]) -> Vec<PublishedRange> {
+fn list_attachment_ports_to_reserve(published: &[AttachmentRecord]) -> Vec<PublishedRange> {
     let mut ranges = Vec::new();
     for record in published.iter().filter(|record| !record.detaching) {
         let netpipe_binds = record.engine_network.is_none() || record.is_docker_endpoint();
@@ -223,7 +223,8 @@ pub fn sockets_match_published_ports(
         bound.extend(open_sockets.map(|(key, _)| *key));
     }
     Ok(bound == desired
-        && fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).is_empty())
+        && fd_store::list_unclaimed_inherited_fd_names(fd_store::RESERVED_PORT_FD_PREFIX)
+            .is_empty())
 }
 
 #[cfg(test)]

@@ -139,7 +139,7 @@ pub(crate) fn plan_router_changes(
         )?,
     };
 
-    let router_changes = plan_router_contents(ctx, &snapshot, desired, policy)?;
+    let router_changes = plan_router_links_routes_and_firewall(ctx, &snapshot, desired, policy)?;
     for change in router_changes {
         // If the namespace is missing, that explains all other differences, so do not describe
         // them. A change that could not be planned has an error as its `steps`, and keeps its
@@ -153,7 +153,7 @@ pub(crate) fn plan_router_changes(
     Ok(changes)
 }
 
-fn plan_router_contents(
+fn plan_router_links_routes_and_firewall(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
     desired: DesiredRouter,
@@ -207,7 +207,7 @@ fn plan_extra_link_deletion(
         if present.contains(&name) {
             steps.push(
                 RouterStepNetns::Router(netns_name.to_owned())
-                    .wrap_step(RouterStep::DelPort(name.clone())),
+                    .wrap_as_step_in_netns(RouterStep::DelPort(name.clone())),
             );
         }
         PlannedChange::new(format!("no network needs its link `{name}`"), steps)
@@ -265,7 +265,7 @@ fn desired_container_veth_config(
             // Use the network's current prefix length, not the one in the attachment's record.
             // After a subnet is enlarged, the record may be outdated, but the attachment's port
             // still needs the gateway address: a port without an IPv4 address loses its routes.
-            let mut addresses = record.routed_addresses();
+            let mut addresses = record.addresses_routed_by_tenant_router();
             for address in &mut addresses {
                 if let Some(subnet) =
                     spec.subnets.iter().find(|subnet| subnet.contains(address.ip()))
@@ -316,9 +316,9 @@ fn plan_links_routes_and_tables(
         &mut diff,
     )?);
     changes.extend(diff.plan_tunnel_changes(&desired_router.tunnels, router_state));
-    changes.extend(diff.plan_remaining_changes(fabric.is_current));
+    changes.extend(diff.plan_link_address_and_route_changes(fabric.is_current));
     changes.extend(vlan_link::plan_gateway_announcements(&desired_router, router_state));
-    changes.extend(plan_small_nft_tables(ctx, snapshot, desired_router, &fabric)?);
+    changes.extend(plan_tables_except_acls_and_services(ctx, snapshot, desired_router, &fabric)?);
     Ok(changes)
 }
 
@@ -350,7 +350,7 @@ fn add_desired_routes_to_other_hosts(
     // An address that a local container has stays routed locally, whatever the store says.
     let local_keys: BTreeSet<_> =
         desired.iter().filter_map(NetnsConfigObject::replacement_key).collect();
-    for object in managed_networks.build_remote_routing_objects(tenant, &mesh) {
+    for object in managed_networks.build_routes_to_remote_containers(tenant, &mesh) {
         let is_local = object.replacement_key().is_some_and(|key| local_keys.contains(&key));
         if !is_local {
             desired.insert(object);
@@ -412,7 +412,7 @@ fn plan_veth_pairs_to_host(
 
 /// Plans all of a router's nftables tables except those for access lists and services. The main
 /// table comes last.
-fn plan_small_nft_tables(
+fn plan_tables_except_acls_and_services(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
     mut router: DesiredRouter,
@@ -473,7 +473,7 @@ fn read_port_publishing_attachments(
     let registry = ctx.registry()?;
     let uplink = tenant_number.copied().map(names::host_uplink_ifname);
     for link in router.vlan_links.iter().map(|vlan| &vlan.bridge).chain(&uplink) {
-        if registry.link_is_used(link)? {
+        if registry.is_link_used_by_attachment(link)? {
             return registry.attachments_publishing_ports();
         }
     }
@@ -569,7 +569,7 @@ pub fn is_container_veth_or_lo_in_sync(
     // A link for which nothing is desired is no known container's port, and does not count as in
     // sync.
     Ok(!diff.desired.is_empty()
-        && diff.plan_remaining_changes(are_remote_records_current).is_empty())
+        && diff.plan_link_address_and_route_changes(are_remote_records_current).is_empty())
 }
 
 fn has_only_gateway_addresses(
@@ -588,7 +588,7 @@ fn has_only_gateway_addresses(
 
 /// Plans the change to a router's main nftables table only. Plans nothing for a missing router,
 /// whose table is filled when the router is created.
-pub(crate) fn plan_table_if_router_exists(
+pub(crate) fn plan_main_nft_table_if_router_exists(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
@@ -615,7 +615,7 @@ fn plan_router_nft_table_change(
 ) -> Result<Option<PlannedChange>> {
     let ports = forwards.routers.get(tenant).into_iter().flatten();
     router.table.elements.extend(ports.map(PortForward::nft_map_element));
-    if ctx.fabric_overlay().is_some() {
+    if ctx.local_fabric_overlay_config().is_some() {
         router
             .table
             .elements

@@ -5,7 +5,7 @@
 
 use crate::connection_rate_limit;
 use crate::managed_network::ManagedNetworks;
-use crate::nft::{NAT_TABLE, ROUTER_TABLE, regular_chain, rule};
+use crate::nft::{NAT_TABLE, ROUTER_TABLE, build_unhooked_chain, rule};
 use netpipe_plan::router::names;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{
@@ -37,7 +37,7 @@ impl ManagedNetworks {
     /// connections are counted.
     pub(crate) fn build_connection_limit_chain(&self, tenant: &TenantName) -> (NftChain, NftSet) {
         let limit = self.max_connections(tenant);
-        let set = NftSet::new_dynamic("groups", NftDataType::Number);
+        let set = NftSet::new_rule_filled_meter_set("groups", NftDataType::Number);
         let (groups, per_group) = split_limit_into_buckets(limit);
         let too_many = NftExpr::OverConnLimit(
             set.name.clone(),
@@ -45,7 +45,7 @@ impl ManagedNetworks {
             per_group,
         );
         let rules = vec![rule!("too many connections" => too_many, NftExpr::Drop)];
-        (regular_chain(CONNECTION_LIMIT_CHAIN, rules), set)
+        (build_unhooked_chain(CONNECTION_LIMIT_CHAIN, rules), set)
     }
 }
 
@@ -60,13 +60,14 @@ pub fn is_limit_drop_rule(rule: &DropRule) -> bool {
 
 /// Records in the host's NAT table that a router has dropped connections, so that `doctor` can
 /// still report it after the router is removed.
-pub(crate) fn remember_if_limit_was_hit(router: &Netns, number: u16) {
+pub(crate) fn record_limit_drops_in_host_nat_table(router: &Netns, number: u16) {
     let has_dropped = |rules: Vec<DropRule>| {
         rules.iter().any(|rule| is_limit_drop_rule(rule) && rule.packets > 0)
     };
     if matches!(router.run_inside(|| list_counted_drop_rules().map(has_dropped)), Ok(Ok(true))) {
-        let _ =
-            connection_rate_limit::add_uplink_to_dropped_set(&names::host_uplink_ifname(number));
+        let _ = connection_rate_limit::record_tenant_drops_in_nat_table(
+            &names::host_uplink_ifname(number),
+        );
     }
 }
 

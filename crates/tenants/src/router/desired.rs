@@ -16,9 +16,9 @@ use crate::mesh::model::Mesh;
 use crate::{exit, underlay_firewall, uplink_seal};
 use netpipe_plan::mtu::DEFAULT_MTU;
 use netpipe_plan::mtu::routed::RoutedMtuSubject;
-use netpipe_plan::router::port::{build_route_object, port_master_and_up_objects};
+use netpipe_plan::router::port::{build_route_object, desired_config_for_bridged_port};
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
-use netpipe_plan::shaping::compute_shared_rate_limit;
+use netpipe_plan::shaping::compute_link_rate_limit_qdiscs;
 use netpipe_spec::{IfName, Mac, Mtu, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::NftTable;
@@ -80,7 +80,7 @@ pub struct DesiredRouter {
     pub rate_limit: Option<SharedRateLimit>,
     pub vlan_links: Vec<RouterVlanLink>,
     /// The router's tunnels to the other hosts of a fabric.
-    /// [`ManagedNetworks::build_remote_routing_objects`] returns the routes and entries that use
+    /// [`ManagedNetworks::build_routes_to_remote_containers`] returns the routes and entries that use
     /// them.
     pub tunnels: Vec<DesiredOverlayLink>,
     /// The desired state inside the router's namespace.
@@ -104,7 +104,7 @@ struct NetworkParts {
 }
 
 impl ManagedNetworks {
-    fn build_network_parts(
+    fn build_router_config_for_networks(
         &self,
         tenant: &TenantName,
         tenant_number: u16,
@@ -132,14 +132,14 @@ impl ManagedNetworks {
                 && let Some((overlay, &segment)) = stretched
             {
                 let vni = names::tenant_segment_to_vni(tenant_number, segment);
-                parts.add_layer2_tunnel(network, bridge, vni, overlay, store);
+                parts.add_desired_layer2_vxlan(network, bridge, vni, overlay, store);
             }
 
-            parts.add_vlan_link(network, spec, router_bridge.as_ref(), owner_mark);
+            parts.add_desired_vlan_link(network, spec, router_bridge.as_ref(), owner_mark);
             // `is_routed` only means that the network has no bridge on the host, which also holds
             // with `--layer2`.
             if spec.is_routed() && !spec.layer2 {
-                parts.add_routed_network(spec);
+                parts.add_desired_gateways_and_blackholes(spec);
             }
         }
         parts
@@ -154,7 +154,7 @@ impl ManagedNetworks {
         let tenant_number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
         let NetworkParts { mut inside, tunnels, vlan_links } =
-            self.build_network_parts(tenant, tenant_number, &mark, store);
+            self.build_router_config_for_networks(tenant, tenant_number, &mark, store);
         inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
 
         let mut translated = Vec::new();
@@ -185,7 +185,8 @@ impl ManagedNetworks {
         let uplink = (!translated.is_empty()).then(new_uplink);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            let objects = self.build_uplink_objects(pair, tenant, tenant_number, &translated);
+            let objects =
+                self.build_desired_uplink_config(pair, tenant, tenant_number, &translated);
             inside.extend(objects.inside);
             outside = objects.outside;
         }
@@ -206,7 +207,8 @@ impl ManagedNetworks {
             rules_only_tables: self.build_arp_and_bridge_tables(tenant, store),
             mark,
             uplink,
-            rate_limit: rate.map(|rate| compute_shared_rate_limit(*rate, self.choose_uplink_mtu())),
+            rate_limit: rate
+                .map(|rate| compute_link_rate_limit_qdiscs(*rate, self.choose_uplink_mtu())),
             vlan_links,
             tunnels,
             inside,
@@ -219,7 +221,7 @@ impl ManagedNetworks {
         self.overlay.map_or(DEFAULT_MTU, |overlay| overlay.choose_mtu(RoutedMtuSubject::Uplink))
     }
 
-    fn build_uplink_objects(
+    fn build_desired_uplink_config(
         &self,
         pair: &RouterToHostVethPair,
         tenant: &TenantName,
@@ -249,7 +251,7 @@ impl ManagedNetworks {
                     subnet.is_ipv6(),
                 )
             } else {
-                uplink_seal::build_host_neighbour(
+                uplink_seal::build_router_neighbour_entry_for_host(
                     uplink,
                     tenant_number,
                     IpFamily::from_ip(subnet.ip()),
@@ -281,7 +283,7 @@ impl ManagedNetworks {
 
     /// Returns the routes, neighbour entries and FDB entries that lead from a tenant's router to
     /// the other hosts and their containers.
-    pub fn build_remote_routing_objects(
+    pub fn build_routes_to_remote_containers(
         &self,
         tenant: &TenantName,
         mesh: &Mesh,
@@ -318,7 +320,7 @@ impl ManagedNetworks {
 impl NetworkParts {
     /// Adds the router's link into a network's VLAN, if the network has a VLAN. The link gets the
     /// gateway addresses, unless it becomes a port of `router_bridge`.
-    fn add_vlan_link(
+    fn add_desired_vlan_link(
         &mut self,
         network: &NetworkName,
         spec: &NetworkSpec,
@@ -332,7 +334,7 @@ impl NetworkParts {
         let name = names::vlan_link_ifname(network);
         match router_bridge {
             Some(router_bridge) => {
-                self.inside.extend(port_master_and_up_objects(&name, router_bridge));
+                self.inside.extend(desired_config_for_bridged_port(&name, router_bridge));
             }
             None => self
                 .inside
@@ -349,7 +351,7 @@ impl NetworkParts {
         });
     }
 
-    fn add_layer2_tunnel(
+    fn add_desired_layer2_vxlan(
         &mut self,
         network: &NetworkName,
         bridge: &IfName,
@@ -358,14 +360,14 @@ impl NetworkParts {
         store: StoreId,
     ) {
         let name = names::layer2_vxlan_ifname(network);
-        self.inside.extend(port_master_and_up_objects(&name, bridge));
+        self.inside.extend(desired_config_for_bridged_port(&name, bridge));
         // Give the link the MAC that every host's gateway has. VXLAN drops frames from its own MAC,
         // so containers see only their local gateway.
         let tunnel = overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store);
         self.tunnels.push(tunnel);
     }
 
-    fn add_routed_network(&mut self, spec: &NetworkSpec) {
+    fn add_desired_gateways_and_blackholes(&mut self, spec: &NetworkSpec) {
         for &gateway in &spec.gateways {
             self.inside.insert(NetnsConfigObject::Address(names::lo_ifname(), gateway.into()));
         }
@@ -466,14 +468,14 @@ impl UplinkObjects {
         };
 
         if has_ipv4 {
-            objects.add_addresses_and_default_route(
+            objects.add_desired_ips_and_default_route(
                 pair,
                 tenant_number,
                 Ipv4Addr::UNSPECIFIED.into(),
             );
         }
         if has_ipv6 {
-            objects.add_addresses_and_default_route(
+            objects.add_desired_ips_and_default_route(
                 pair,
                 tenant_number,
                 Ipv6Addr::UNSPECIFIED.into(),
@@ -482,7 +484,7 @@ impl UplinkObjects {
         objects
     }
 
-    fn add_addresses_and_default_route(
+    fn add_desired_ips_and_default_route(
         &mut self,
         pair: &RouterToHostVethPair,
         tenant_number: u16,
@@ -511,7 +513,7 @@ fn desired_host_end_settings(link: &IfName, has_ipv6: bool) -> BTreeSet<NetnsCon
     let mut objects = BTreeSet::from([
         NetnsConfigObject::Up(link.clone()),
         sysctl("ipv4/conf", "forwarding", "1"),
-        uplink_seal::build_host_end_sysctl(link),
+        uplink_seal::build_drop_l2_multicast_unicast_sysctl(link),
         // Ports that are published on 127.0.0.1 need `route_localnet`. It is safe because a router
         // forwards nothing to loopback addresses.
         sysctl("ipv4/conf", "route_localnet", "1"),

@@ -15,12 +15,12 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{fdb, ovsdb};
 
-fn has_twins_on_other_hosts(ctx: &Context, vlan_link: &RouterVlanLink) -> bool {
+fn may_share_gateway_ip_with_other_hosts(ctx: &Context, vlan_link: &RouterVlanLink) -> bool {
     vlan_link.is_gateway && ctx.records.is_shared()
 }
 
 /// Returns the steps that give the router's end the common MAC, if that is needed.
-pub(super) fn plan_mac_steps(
+pub(super) fn plan_setting_shared_gateway_mac(
     ctx: &Context,
     router: &DesiredRouter,
     router_state: &RouterNetlinkDump,
@@ -30,31 +30,32 @@ pub(super) fn plan_mac_steps(
     let name = &vlan_link.pair.inside;
     let link = router_state.link_by_name(name).filter(|_| !is_new_pair);
     let has_mac = link.is_some_and(|link| link.mac == Some(ROUTER_PORT_MAC));
-    if has_mac || !has_twins_on_other_hosts(ctx, vlan_link) {
+    if has_mac || !may_share_gateway_ip_with_other_hosts(ctx, vlan_link) {
         return Vec::new();
     }
 
     let netns = RouterStepNetns::Router(router.netns.clone());
-    let mut steps = vec![netns.wrap_step(RouterStep::SetMac(name.clone(), ROUTER_PORT_MAC))];
+    let mut steps =
+        vec![netns.wrap_as_step_in_netns(RouterStep::SetMac(name.clone(), ROUTER_PORT_MAC))];
     if let Some(link) = link.filter(|link| link.up && link.carrier) {
         let addresses = router_state.addresses.iter();
         let of_link = addresses.filter(|address| address.link == link.index && !address.link_scope);
         let ips = of_link.map(|address| address.ip.ip()).collect();
-        steps.push(netns.wrap_step(RouterStep::Announce(name.clone(), ips)));
+        steps.push(netns.wrap_as_step_in_netns(RouterStep::Announce(name.clone(), ips)));
     }
     steps
 }
 
 /// Returns the step that pins the gateway's MAC to the router's port, if that is needed. `settled_port`
 /// is that port, unless other steps are about to change it.
-pub(super) fn plan_pin_step(
+pub(super) fn plan_pinning_gateway_mac_to_port(
     ctx: &Context,
     host: &mut NetlinkSocket,
     vlan_link: &RouterVlanLink,
     attach_point: &AttachPoint,
     settled_port: Option<&Link>,
 ) -> Result<Option<Step>> {
-    if !has_twins_on_other_hosts(ctx, vlan_link) {
+    if !may_share_gateway_ip_with_other_hosts(ctx, vlan_link) {
         return Ok(None);
     }
     let port = vlan_link.pair.outside.clone();
@@ -63,14 +64,14 @@ pub(super) fn plan_pin_step(
     if let AttachPoint::Ovs(switch) = attach_point {
         let (db, bridge) = (switch.db.clone(), vlan_link.bridge.clone());
         let is_needed = match settled_port {
-            Some(_) => ovsdb::is_pin_missing(&db, &bridge, vlan, mac, &ctx.interrupt),
-            None => ovsdb::has_pin_command(&db, &ctx.interrupt),
+            Some(_) => ovsdb::is_static_fdb_entry_missing(&db, &bridge, vlan, mac, &ctx.interrupt),
+            None => ovsdb::supports_fdb_add_command(&db, &ctx.interrupt),
         };
         return Ok(is_needed.then_some(Step::Ovs(OvsStep::PinMac { db, bridge, port, vlan, mac })));
     }
 
     if let Some(link) = settled_port
-        && fdb::is_mac_pinned(host, link.index, vlan, mac)
+        && fdb::has_static_fdb_entry_for_mac(host, link.index, vlan, mac)
             .or_fail_with(|| format!("cannot look up {mac} on `{}`", vlan_link.bridge))?
     {
         return Ok(None);
@@ -78,7 +79,7 @@ pub(super) fn plan_pin_step(
     Ok(Some(Step::Vlan(VlanStep::PinMac { port, vlan, mac })))
 }
 
-pub(super) fn is_own_step(step: &Step) -> bool {
+pub(super) fn is_gateway_mac_step(step: &Step) -> bool {
     match step {
         Step::Vlan(VlanStep::PinMac { .. }) | Step::Ovs(OvsStep::PinMac { .. }) => true,
         Step::Router(_, step) => {

@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-use crate::nft::{FILTER_PRIORITY, RAW_PRIORITY, base_chain, build_table, regular_chain, rule};
+use crate::nft::{
+    FILTER_PRIORITY, RAW_PRIORITY, build_hooked_base_chain, build_table, build_unhooked_chain, rule,
+};
 use netpipe_plan::router::names::PROXY_ARP_MAC;
 use netpipe_spec::{NetworkSpec, StoreId};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Within};
@@ -46,11 +48,11 @@ fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTab
     // Any other frame uses a container as its gateway, which the router cannot honour.
     rules.push(rule!("a container is no gateway" => NftExpr::Drop));
 
-    let same_network_chain = regular_chain("inside", rules);
+    let same_network_chain = build_unhooked_chain("inside", rules);
     let to_neighbour = NftExpr::ToMac(PROXY_ARP_MAC);
     let dispatch = rule!("neighbours" => to_neighbour, NftExpr::Jump(same_network_chain.name));
     let chains = vec![
-        base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![dispatch]),
+        build_hooked_base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![dispatch]),
         same_network_chain,
     ];
     build_table(NEIGHBOURS_NFT_TABLE, store, chains)
@@ -68,7 +70,7 @@ fn build_arp_rewrite_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTabl
         rules.push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
     }
 
-    let chains = vec![base_chain("answers", NfHook::Output, FILTER_PRIORITY, rules)];
+    let chains = vec![build_hooked_base_chain("answers", NfHook::Output, FILTER_PRIORITY, rules)];
     NftTable { family: NftFamily::Arp, ..build_table(NEIGHBOURS_NFT_TABLE, store, chains) }
 }
 

@@ -65,7 +65,9 @@ impl<'a> UplinkEnd<'a> {
         let name = self.name;
         let root = qdisc::classify_root_qdisc_ownership(&self.qdiscs, self.index);
         let description = match desired {
-            Some(limit) if limit.is_on_link(&self.qdiscs, self.index) => return None,
+            Some(limit) if limit.is_rate_limit_installed_on_link(&self.qdiscs, self.index) => {
+                return None;
+            }
             Some(limit) => {
                 format!("`{name}` lacks the rate limit of {}", BytesPerSecond(limit.tbf.rate))
             }

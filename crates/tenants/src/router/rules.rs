@@ -8,9 +8,9 @@ use ipnetwork::IpNetwork;
 
 use crate::mesh::blocked_addresses;
 use crate::nft::{
-    DSTNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, SRCNAT_PRIORITY, base_chain,
-    build_table, build_unsolicited_input_drop_rules, link_local_subnets, match_ifname,
-    match_not_ifname, regular_chain, rule,
+    DSTNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, SRCNAT_PRIORITY,
+    build_hooked_base_chain, build_table, build_unhooked_chain, build_unsolicited_input_drop_rules,
+    link_local_subnets, match_ifname, match_not_ifname, rule,
 };
 use crate::ports::ingress;
 use crate::{underlay_firewall, uplink_seal};
@@ -49,7 +49,7 @@ fn build_cloud_metadata_drop_chain() -> NftChain {
         CLOUD_METADATA_ADDRESSES
             .map(|ip| rule!("metadata" => Within(Destination, ip.into()), Drop)),
     );
-    regular_chain("metadata", rules)
+    build_unhooked_chain("metadata", rules)
 }
 
 pub(crate) struct RouterTableInputs<'t> {
@@ -82,11 +82,11 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
     let (limit_chain, limit_set) = inputs.limit;
 
     let mut chains = vec![
-        base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
-        base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
-        base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
-        base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
-        base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
+        build_hooked_base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
+        build_hooked_base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
+        build_hooked_base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
+        build_hooked_base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
+        build_hooked_base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
         limit_chain,
         metadata_chain,
     ];
@@ -102,11 +102,11 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
     NftTable { sets, ..build_table(ROUTER_TABLE, store, chains) }
 }
 
-fn from_uplink() -> NftExpr {
+fn match_input_from_uplink() -> NftExpr {
     match_ifname(Source, ROUTER_UPLINK_IFNAME)
 }
 
-fn to_uplink() -> NftExpr {
+fn match_output_to_uplink() -> NftExpr {
     match_ifname(Destination, ROUTER_UPLINK_IFNAME)
 }
 
@@ -114,7 +114,7 @@ fn build_source_check_rules(overlay: Option<&LocalOverlayConfig>) -> Vec<NftRule
     let mut rules = Vec::new();
     if let Some(overlay) = overlay {
         rules.extend(underlay_firewall::desired::build_unverified_vxlan_drop_rule(overlay));
-        rules.push(ingress::source_check_exemption_rule());
+        rules.push(ingress::build_source_check_exemption_rule());
     }
 
     let not_from_loopback = match_not_ifname(Source, "lo");
@@ -126,7 +126,7 @@ fn build_source_check_rules(overlay: Option<&LocalOverlayConfig>) -> Vec<NftRule
 
 /// Builds the rules that assign conntrack helpers. They must come before NAT: on most kernels, NAT
 /// adjusts TCP sequence numbers only for a helper that was set before the translation.
-fn build_helper_rules(helpers: &[ConntrackHelper], link_match: &NftExpr) -> Vec<NftRule> {
+fn build_conntrack_helper_rules(helpers: &[ConntrackHelper], link_match: &NftExpr) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for &helper in helpers {
         let port = NftExpr::Port(helper.transport, Destination, helper.port);
@@ -136,10 +136,10 @@ fn build_helper_rules(helpers: &[ConntrackHelper], link_match: &NftExpr) -> Vec<
 }
 
 fn build_dnat_rules(helpers: &[ConntrackHelper]) -> Vec<NftRule> {
-    let mut rules = build_helper_rules(helpers, &from_uplink());
+    let mut rules = build_conntrack_helper_rules(helpers, &match_input_from_uplink());
     for family in IpFamily::ALL {
         let map = DnatPortMapKind { family, by_address: false };
-        rules.push(rule!("published ports" => from_uplink(), map.dnat_expr()));
+        rules.push(rule!("published ports" => match_input_from_uplink(), map.dnat_expr()));
     }
     rules
 }
@@ -158,17 +158,17 @@ fn build_forward_rules(
     rules.extend([
         rule!("answers" => NftExpr::Established, Accept),
         rule!("no connection" => NftExpr::Invalid, Drop),
-        rule!("published ports" => from_uplink(), Translated, Accept),
-        rule!("no way in" => from_uplink(), Drop),
-        rule!("a cloud's services" => to_uplink(), NftExpr::Jump(metadata_chain)),
+        rule!("published ports" => match_input_from_uplink(), Translated, Accept),
+        rule!("no way in" => match_input_from_uplink(), Drop),
+        rule!("a cloud's services" => match_output_to_uplink(), NftExpr::Jump(metadata_chain)),
     ]);
     for subnet in link_local_subnets() {
         let to_subnet = Within(Destination, subnet);
-        rules.push(rule!("link-local addresses" => to_uplink(), to_subnet, Drop));
+        rules.push(rule!("link-local addresses" => match_output_to_uplink(), to_subnet, Drop));
     }
 
     if inputs.translated.iter().any(IpNetwork::is_ipv6) {
-        rules.push(uplink_seal::build_datagram_seal_rule());
+        rules.push(uplink_seal::build_ipv6_udp_length_mangling_rule());
     }
     if !inputs.internal.is_empty() {
         rules.extend(build_internal_network_rules(inputs));
@@ -184,17 +184,19 @@ fn build_internal_network_rules(inputs: &RouterTableInputs<'_>) -> Vec<NftRule> 
     let mut rules = Vec::new();
     for &subnet in inputs.internal {
         for verdict in [NftExpr::Reject, Drop] {
-            rules.push(rule!("internal network" => to_uplink(), Within(Source, subnet), verdict));
+            rules.push(rule!("internal network" => match_output_to_uplink(), Within(Source, subnet), verdict));
         }
     }
 
     // Also block unknown sources: a container in an internal network may have a second address from
     // Docker's allocator.
     for &subnet in inputs.translated {
-        rules.push(rule!("outbound access" => to_uplink(), Within(Source, subnet), Accept));
+        rules.push(
+            rule!("outbound access" => match_output_to_uplink(), Within(Source, subnet), Accept),
+        );
     }
     for verdict in [NftExpr::Reject, Drop] {
-        rules.push(rule!("internal network" => to_uplink(), verdict));
+        rules.push(rule!("internal network" => match_output_to_uplink(), verdict));
     }
     rules
 }
@@ -203,12 +205,13 @@ fn build_snat_rules(inputs: &RouterTableInputs<'_>) -> Vec<NftRule> {
     // Check the connection limit in this NAT chain, which sees only the first packet of each
     // connection.
     let (limit_chain, _) = &inputs.limit;
-    let mut rules = vec![rule!("new connections" => to_uplink(), NftExpr::Jump(limit_chain.name))];
-    rules.extend(build_helper_rules(inputs.helpers, &to_uplink()));
+    let mut rules =
+        vec![rule!("new connections" => match_output_to_uplink(), NftExpr::Jump(limit_chain.name))];
+    rules.extend(build_conntrack_helper_rules(inputs.helpers, &match_output_to_uplink()));
     if let Some(ip) = inputs.private {
-        rules.push(rule!("outbound access" => to_uplink(), NftExpr::Snat(ip)));
+        rules.push(rule!("outbound access" => match_output_to_uplink(), NftExpr::Snat(ip)));
     }
-    rules.push(rule!("way out" => to_uplink(), Masquerade));
+    rules.push(rule!("way out" => match_output_to_uplink(), Masquerade));
     // A reply to the client's address would follow the default route, past this router.
     for &subnet in inputs.behind_own_router {
         let to_subnet = Within(Destination, subnet);

@@ -32,7 +32,7 @@ pub(super) fn plan_uplink_changes(
     let Some(link) = host_end.link else {
         for object in &router.outside {
             changes.push(
-                PlannedChange::for_missing_object(&RouterStepNetns::Host, object)
+                PlannedChange::change_adding_missing_netns_object(&RouterStepNetns::Host, object)
                     .without_description(),
             );
         }
@@ -43,9 +43,12 @@ pub(super) fn plan_uplink_changes(
     let actual = UplinkState::read(host, router, &link, &name)?;
     changes.extend(plan_ipv6_forwarding_reset(router, &name));
     for missing in router.outside.difference(&actual.objects) {
-        changes.push(PlannedChange::for_missing_object(&RouterStepNetns::Host, missing));
+        changes.push(PlannedChange::change_adding_missing_netns_object(
+            &RouterStepNetns::Host,
+            missing,
+        ));
     }
-    changes.extend(plan_surplus_deletion(&router.outside, &actual.deletable));
+    changes.extend(plan_deleting_undesired_uplink_config(&router.outside, &actual.deletable));
     Ok(changes)
 }
 
@@ -67,7 +70,10 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
     }
 
     let reset = ipv6_sysctl("force_forwarding", "0");
-    Some(PlannedChange::for_missing_object(&RouterStepNetns::Host, &reset).without_description())
+    Some(
+        PlannedChange::change_adding_missing_netns_object(&RouterStepNetns::Host, &reset)
+            .without_description(),
+    )
 }
 
 struct UplinkState {
@@ -121,13 +127,15 @@ fn read_routes_to_tenant(
     });
     Ok(routes
         .iter()
-        .map(|route| NetnsConfigObject::Route(route.with_link(Some(name.clone()))))
+        .map(|route| {
+            NetnsConfigObject::Route(route.with_output_link_identifier(Some(name.clone())))
+        })
         .collect())
 }
 
 /// Plans to delete the host's `deletable` objects that are not `desired`, unless adding a desired
 /// object replaces them.
-fn plan_surplus_deletion(
+fn plan_deleting_undesired_uplink_config(
     desired: &BTreeSet<NetnsConfigObject>,
     deletable: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
@@ -138,7 +146,10 @@ fn plan_surplus_deletion(
     for object in deletable.difference(desired) {
         let is_replaced = object.replacement_key().is_some_and(|key| replaced_keys.contains(&key));
         if !is_replaced {
-            changes.push(PlannedChange::for_extra_object(&RouterStepNetns::Host, object));
+            changes.push(PlannedChange::change_deleting_extra_netns_object(
+                &RouterStepNetns::Host,
+                object,
+            ));
         }
     }
     changes

@@ -33,7 +33,7 @@ pub(crate) fn plan_veth_pair(
     let name = &pair.outside;
     let existing = links::find(host, name)?;
     let router_end = router_state.links.values().find(|link| link.name == pair.inside.as_str());
-    let set_mark = Step::new_set_owner_mark(NetnsSide::Host, name, router.mark.clone());
+    let set_mark = Step::build_owner_alias_step(NetnsSide::Host, name, router.mark.clone());
 
     let mut steps = Vec::new();
     if let Some(link) = existing {
@@ -77,6 +77,9 @@ pub(crate) fn plan_veth_pair(
         mac: pair.outside_mac,
         mtu,
     };
-    steps.extend([RouterStepNetns::Router(router.netns.clone()).wrap_step(create_pair), set_mark]);
+    steps.extend([
+        RouterStepNetns::Router(router.netns.clone()).wrap_as_step_in_netns(create_pair),
+        set_mark,
+    ]);
     Ok(HostVethEndPlan { link: None, steps })
 }

@@ -52,9 +52,9 @@ pub(crate) fn plan_bridge_setup(
     let attach_point =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
 
-    ownership::admit_attach_point(ctx, &attach_point)?;
+    ownership::save_link_owners_or_reject_if_awaited(ctx, &attach_point)?;
     if let AttachPoint::Bridge(RequestedBridge::Existing(link)) = &attach_point
-        && let Some(awaited) = ownership::find_wait_for_existing(ctx, link)?
+        && let Some(awaited) = ownership::find_awaited_link_if_foreign_and_down(ctx, link)?
     {
         return Err(awaited.to_error());
     }
@@ -78,7 +78,7 @@ pub(crate) fn plan_bridge_setup(
         AttachPoint::Bridge(RequestedBridge::Existing(link))
             if bridge::is_half_created(link, store) =>
         {
-            bridge::finish_creation_steps(link, store, accept_ra().as_deref())?
+            bridge::plan_finishing_half_created_bridge(link, store, accept_ra().as_deref())?
         }
         // An Open vSwitch bridge without a row in the database does not exist yet.
         AttachPoint::Ovs(switch) if switch.row.is_none() => {
@@ -89,7 +89,7 @@ pub(crate) fn plan_bridge_setup(
         AttachPoint::Ovs(switch) if !switch.row.as_ref().is_some_and(is_netpipe_bridge) => {
             Vec::new()
         }
-        _ if is_down => vec![Step::new_link_up(NetnsSide::Host, name)],
+        _ if is_down => vec![Step::build_link_up_step(NetnsSide::Host, name)],
         _ => Vec::new(),
     };
     Ok((attach_point, steps))
@@ -127,7 +127,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
         }
-        Ok(steps) if steps.iter().all(gateway_pin::is_own_step) => {
+        Ok(steps) if steps.iter().all(gateway_pin::is_gateway_mac_step) => {
             format!(
                 "`{bridge}` may send the traffic of network `{network}` to another host's router"
             )
@@ -157,15 +157,15 @@ fn plan_vlan_link_steps(
     let (attach_point, mut steps) =
         plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
     let host_end =
-        plan_fitting_veth_pair(ctx, host, router, router_state, vlan_link, &attach_point)?;
+        plan_veth_pair_with_bridge_mtu(ctx, host, router, router_state, vlan_link, &attach_point)?;
     *is_new_pair = host_end.link.is_none();
 
     if let AttachPoint::Ovs(switch) = &attach_point {
         steps.extend(host_end.steps);
-        steps.extend(add_veth_to_ovs_vlan_steps(ctx, router, vlan_link, switch, *is_new_pair)?);
+        steps.extend(plan_adding_veth_to_ovs_vlan(ctx, router, vlan_link, switch, *is_new_pair)?);
     } else {
-        steps.extend(prepare_linux_bridge_steps(host, &vlan_link.bridge, &attach_point)?);
-        let port_steps = linux_bridge_port_steps(
+        steps.extend(plan_bridge_vlan_filtering(host, &vlan_link.bridge, &attach_point)?);
+        let port_steps = plan_adding_veth_to_bridge_vlan(
             host,
             vlan_link,
             attach_point.host_link(),
@@ -179,18 +179,30 @@ fn plan_vlan_link_steps(
     let changes_port =
         |step: &Step| !matches!(step, Step::AddRules(_) | Step::SetMtu { .. } | Step::Router(..));
     let settled_port = host_end.link.as_ref().filter(|_| !steps.iter().any(changes_port));
-    steps.extend(gateway_pin::plan_pin_step(ctx, host, vlan_link, &attach_point, settled_port)?);
-    steps.extend(gateway_pin::plan_mac_steps(ctx, router, router_state, vlan_link, *is_new_pair));
+    steps.extend(gateway_pin::plan_pinning_gateway_mac_to_port(
+        ctx,
+        host,
+        vlan_link,
+        &attach_point,
+        settled_port,
+    )?);
+    steps.extend(gateway_pin::plan_setting_shared_gateway_mac(
+        ctx,
+        router,
+        router_state,
+        vlan_link,
+        *is_new_pair,
+    ));
 
     // Bring the link up last, so that no frame passes while the port is in another VLAN.
     if host_end.link.is_none_or(|link| !link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
+        steps.push(Step::build_link_up_step(NetnsSide::Host, &vlan_link.pair.outside));
     }
     Ok(steps)
 }
 
 /// Plans the veth pair with MTUs that suit the bridge, and do not resize it.
-fn plan_fitting_veth_pair(
+fn plan_veth_pair_with_bridge_mtu(
     ctx: &Context,
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
@@ -222,7 +234,12 @@ fn plan_fitting_veth_pair(
     match port {
         Some(port) if port.mtu == mtus.port && inside_mtu == Some(mtus.link) => return Ok(plan),
         Some(port) => {
-            plan.steps.push(Step::new_set_mtu(NetnsSide::Host, &pair.outside, mtus.port, port.mtu));
+            plan.steps.push(Step::build_set_mtu_step(
+                NetnsSide::Host,
+                &pair.outside,
+                mtus.port,
+                port.mtu,
+            ));
         }
         None => {
             plan = veth_pair::plan_veth_pair(host, router, router_state, pair, mtus.port)?;
@@ -232,12 +249,13 @@ fn plan_fitting_veth_pair(
         }
     }
     let inside_mtu = RouterStep::Add(NetnsConfigObject::Mtu(pair.inside.clone(), mtus.link));
-    plan.steps.push(RouterStepNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
+    plan.steps
+        .push(RouterStepNetns::Router(router.netns.clone()).wrap_as_step_in_netns(inside_mtu));
     Ok(plan)
 }
 
 /// Returns the steps that give the Linux bridge `name` VLAN filtering and its firewall rules.
-fn prepare_linux_bridge_steps(
+fn plan_bridge_vlan_filtering(
     host: &mut NetlinkSocket,
     name: &IfName,
     attach_point: &AttachPoint,
@@ -260,7 +278,7 @@ fn prepare_linux_bridge_steps(
                 error.replace_hints(format!("turn it on: {command}"))
             },
         )?;
-        steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+        steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(name)));
     }
 
     // `nf_call` says whether the bridge passes its frames to iptables.
@@ -280,7 +298,7 @@ struct PortSteps {
 
 /// Returns the steps that make the host end of a router's VLAN link a port of a Linux bridge, in
 /// the right VLAN. `bridge_link` and `host_end` are `None` if they do not exist yet.
-fn linux_bridge_port_steps(
+fn plan_adding_veth_to_bridge_vlan(
     host: &mut NetlinkSocket,
     vlan_link: &RouterVlanLink,
     bridge_link: Option<&Link>,
@@ -294,7 +312,7 @@ fn linux_bridge_port_steps(
     {
         let current_vlans = bridge_vlan::get_port_vlans(host, host_end.index)
             .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?;
-        steps.after_creation.extend(set_access_vlan_step(vlan_link, current_vlans));
+        steps.after_creation.extend(plan_setting_port_access_vlan(vlan_link, current_vlans));
         return Ok(steps);
     }
 
@@ -307,7 +325,7 @@ fn linux_bridge_port_steps(
     });
     let default_vlan = bridge_link.map_or(VlanId::new(1), |link| link.default_pvid);
     let initial_vlans = PortVlans::from_default_pvid(default_vlan);
-    steps.after_creation.extend(set_access_vlan_step(vlan_link, initial_vlans));
+    steps.after_creation.extend(plan_setting_port_access_vlan(vlan_link, initial_vlans));
 
     // Keep the link down while it joins the bridge, because a new port starts in the default VLAN.
     if host_end.is_some_and(|host_end| host_end.up) {
@@ -318,7 +336,7 @@ fn linux_bridge_port_steps(
     Ok(steps)
 }
 
-fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Option<Step> {
+fn plan_setting_port_access_vlan(vlan_link: &RouterVlanLink, current: PortVlans) -> Option<Step> {
     let desired = PortVlans::for_access_port(vlan_link.vlan);
     if current == desired {
         return None;
@@ -333,7 +351,7 @@ fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Optio
 
 /// Returns the steps that make the link's host end a port of an Open vSwitch bridge, in the right
 /// VLAN. A port with other settings, or whose link is recreated, is deleted and added again.
-fn add_veth_to_ovs_vlan_steps(
+fn plan_adding_veth_to_ovs_vlan(
     ctx: &Context,
     router: &DesiredRouter,
     vlan_link: &RouterVlanLink,
@@ -355,10 +373,10 @@ fn add_veth_to_ovs_vlan_steps(
     // as they are, so a checksum that is left to hardware would never be filled in.
     if switch.is_userspace() {
         let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
-        steps.push(RouterStepNetns::Router(router.netns.clone()).wrap_step(step));
+        steps.push(RouterStepNetns::Router(router.netns.clone()).wrap_as_step_in_netns(step));
     }
     if existing_port.is_some() {
-        steps.push(delete_ovs_port_step(ctx, name, &router.mark));
+        steps.push(build_ovs_port_deletion_step(ctx, name, &router.mark));
     }
 
     // `kind: None` adds an existing link of the host. A `protected` port would be isolated from
@@ -376,7 +394,7 @@ fn add_veth_to_ovs_vlan_steps(
     Ok(steps)
 }
 
-fn delete_ovs_port_step(ctx: &Context, name: &IfName, mark: &str) -> Step {
+fn build_ovs_port_deletion_step(ctx: &Context, name: &IfName, mark: &str) -> Step {
     Step::Ovs(OvsStep::DelPort {
         db: ctx.ovsdb_address(),
         name: name.clone(),
@@ -393,7 +411,7 @@ pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) ->
 
     let mut client = ctx.connect_ovsdb().ok()?;
     let (_, port) = ovsdb::find_port_and_bridge(&mut client, name.as_str()).ok()??;
-    (port.owner_mark() == Some(mark)).then(|| delete_ovs_port_step(ctx, name, mark))
+    (port.owner_mark() == Some(mark)).then(|| build_ovs_port_deletion_step(ctx, name, mark))
 }
 
 /// Plans announcing the gateways that move between a VLAN link and the router's bridge, as when the
@@ -499,7 +517,9 @@ pub(crate) fn plan_unused_bridge_deletion(
     let Some(link) = links::find(host, name)? else {
         return Ok(steps);
     };
-    if ctx.is_link_used(name)? || linux_bridge::has_attachment_ports(host, name.as_str())? {
+    if ctx.is_link_used_by_any_attachment(name)?
+        || linux_bridge::has_attachment_ports(host, name.as_str())?
+    {
         return Ok(steps);
     }
 

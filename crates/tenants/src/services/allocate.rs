@@ -146,7 +146,7 @@ fn find_or_create_service(
             ctx.records.reject_outdated_agents()?;
         }
 
-        let networks = registry.readable_networks()?;
+        let networks = registry.list_decodable_networks()?;
         // Reuse the service addresses in the backend's record only on the first attempt. After a
         // conflict, choose new ones, because the recorded addresses may be taken.
         let service_record = if lost_races == 0
@@ -155,7 +155,7 @@ fn find_or_create_service(
         {
             restored
         } else {
-            choose_addresses_near_backend(ctx, backend, name, &networks, lost_races)?
+            choose_service_ips_in_backend_network(ctx, backend, name, &networks, lost_races)?
         };
 
         // The write fails if another process has created the service or taken one of the addresses
@@ -170,7 +170,7 @@ fn find_or_create_service(
 
 /// Chooses addresses for the service `name` in the network of `backend`. If that network is full,
 /// first removes its unused services.
-fn choose_addresses_near_backend(
+fn choose_service_ips_in_backend_network(
     ctx: &Context,
     backend: &AttachmentRecord,
     name: &ServiceName,
@@ -241,7 +241,7 @@ pub fn check_network_allows_backends(
         let no_network = NetworkSpec::default();
         let spec = network.map_or(&no_network, |(_, spec)| spec);
         let message = format!("service `{first}` cannot have a backend here: {reason}");
-        return Err(Error::usage(message).with_hint(spec.routed_network_hint("services")));
+        return Err(Error::usage(message).with_hint(spec.hint_to_use_routed_network("services")));
     }
     Ok(())
 }
@@ -327,7 +327,7 @@ fn choose_service_addresses(
         let network = NetworkSpec { subnets: vec![subnet], ..spec.clone() };
         let pool =
             AddressPool { from_top: true, ..AddressPool::new(network_name, &network, taken_ips) };
-        pool.find_free_addresses(&registry, lost_races)
+        pool.choose_one_free_ip_per_subnet(&registry, lost_races)
     };
 
     let (ipv4_subnets, ipv6_subnets): (Vec<_>, Vec<_>) =

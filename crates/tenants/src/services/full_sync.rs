@@ -39,7 +39,7 @@ pub(crate) fn plan_service_changes(
         return Ok(Vec::new());
     }
 
-    let table = SERVICES_TABLE.open_in_netns(router.netns)?;
+    let table = SERVICES_TABLE.open_nft_table_in_netns(router.netns)?;
     let empty_mesh_cache = OnceCell::new();
     plan_tenant_nft_table_and_routes(ctx, router, table, &empty_mesh_cache)
 }
@@ -54,11 +54,11 @@ pub fn vips_have_routes_and_backends_veths(
     attachments: &[AttachmentRecord],
 ) -> Result<bool> {
     // A router without a service table should have no service routes either.
-    let Some(mut table) = SERVICES_TABLE.open_in_netns(netns)? else {
+    let Some(mut table) = SERVICES_TABLE.open_nft_table_in_netns(netns)? else {
         return Ok(table::existing_service_routes(router_state).is_empty());
     };
 
-    if has_backend_without_port(&mut table, router_state, attachments)? {
+    if has_backend_missing_its_router_veth(&mut table, router_state, attachments)? {
         return Ok(false);
     }
 
@@ -66,14 +66,16 @@ pub fn vips_have_routes_and_backends_veths(
     // the map that counts each frontend's backends. The dummy address only selects the map's IP
     // family.
     let (count_map, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
-    let counts =
-        table.read_set_elements(&count_map).or_fail_with(SERVICES_TABLE.read_error_message())?;
+    let counts = table
+        .read_set_elements(&count_map)
+        .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?;
     let frontends = BackendsByFrontend::from_set_elements(&BTreeSet::from_iter(counts));
-    Ok(frontends.service_address_routes() == table::existing_service_routes(router_state))
+    Ok(frontends.build_proxy_arp_routes_for_services()
+        == table::existing_service_routes(router_state))
 }
 
 /// Returns whether the table still lists a local backend whose port is missing from the router.
-fn has_backend_without_port(
+fn has_backend_missing_its_router_veth(
     table: &mut OpenNftTable,
     router_state: &RouterNetlinkDump,
     attachments: &[AttachmentRecord],
@@ -89,8 +91,9 @@ fn has_backend_without_port(
         // is in the *hairpin* set, which holds the addresses of all active local backends.
         for address in &record.addresses {
             let (set, key) = hairpin_set_and_key(address.ip());
-            let element =
-                table.get_element(&set, &key).or_fail_with(SERVICES_TABLE.read_error_message())?;
+            let element = table
+                .get_element(&set, &key)
+                .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?;
             if element.is_some() {
                 return Ok(true);
             }
@@ -117,7 +120,7 @@ fn tenant_has_no_services(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<
 
     // In a fabric, trust the empty list of services only if the store knows this host. Otherwise
     // the store was wiped or restored, and may have lost the services.
-    if ctx.fabric_overlay().is_none() {
+    if ctx.local_fabric_overlay_config().is_none() {
         return Ok(true);
     }
     Ok(kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some())
@@ -146,7 +149,7 @@ fn desired_frontends(
     let is_host_drained = mesh_services.drained.contains(&ctx.host);
     let is_eligible = |record: &AttachmentRecord| {
         !is_host_drained
-            && local_backends::router_port_if_healthy(record)
+            && local_backends::router_ifname_if_backend_healthy(record)
                 .is_some_and(|port| router_links.contains(port))
     };
     let eligibility: Vec<_> = router
@@ -184,7 +187,7 @@ fn plan_tenant_nft_table_and_routes(
     let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual_table| {
         let mesh_snapshot = get_or_read_mesh(ctx, mesh_cache)?;
         let frontends = desired_frontends(ctx, router, mesh_snapshot, actual_table)?;
-        desired_routes = frontends.service_address_routes();
+        desired_routes = frontends.build_proxy_arp_routes_for_services();
         // `None` means that the tenant needs no service table.
         if frontends.0.is_empty() {
             return Ok(None);
@@ -208,7 +211,7 @@ fn get_or_read_mesh<'c>(
     if let Some(snapshot) = cache.get() {
         return Ok(snapshot);
     }
-    let snapshot = mesh::read_with_services(ctx)?;
+    let snapshot = mesh::read_hosts_services_and_backends(ctx)?;
     Ok(cache.get_or_init(|| snapshot))
 }
 
@@ -221,8 +224,8 @@ pub(super) fn converge_tenant_nft_table(
     tenant: TenantNetworksView<'_>,
     mesh_cache: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
-    let changes = router_snapshot::with_freshly_read_snapshot(ctx, tenant, |router| {
-        let table = SERVICES_TABLE.open_in_netns(router.netns)?;
+    let changes = router_snapshot::run_with_fresh_router_snapshot(ctx, tenant, |router| {
+        let table = SERVICES_TABLE.open_nft_table_in_netns(router.netns)?;
         plan_tenant_nft_table_and_routes(ctx, router, table, mesh_cache)
     })?;
     // `None` makes a planning failure an error for every network, rather than a warning.
@@ -238,7 +241,7 @@ pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
         return Ok(false);
     }
 
-    let _lock = ctx.lock_services()?;
+    let _lock = ctx.lock_router_service_tables()?;
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let mesh_cache = OnceCell::new();
 

@@ -13,7 +13,7 @@ use super::table::{self, SERVICES_TABLE};
 use super::{full_sync, local_backends};
 use crate::change_plan::{ConvergePlan, PlannedChange};
 use crate::incremental_table::group_attachments_by_tenant;
-use crate::mesh::model::MeshChange;
+use crate::mesh::model::IncrementalRouterUpdate;
 use crate::mesh::services::MeshBackend;
 use crate::mesh::{self, unreachable_hosts};
 use crate::{lookup, services};
@@ -41,10 +41,11 @@ pub(crate) fn sync_services_of_local_attachments(
         // A container that is no backend can still matter. Each published port has a port number on
         // the router's uplink, and this container's ports may change the numbers that the backends'
         // ports get.
-        let affects_table =
-            has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
+        let affects_table = has_backend
+            || (has_ports
+                && SERVICES_TABLE.open_nft_table_in_tenant_router(ctx, tenant)?.is_some());
         if affects_table {
-            let _lock = ctx.lock_services()?;
+            let _lock = ctx.lock_router_service_tables()?;
             let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
                 desired_attachment_frontends(ctx, reader, tenant, &tenant_records)
             })?;
@@ -67,7 +68,10 @@ pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Resu
 
 /// Returns whether the router's service table disagrees with a local attachment's record. Takes no
 /// lock.
-pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn service_table_differs_from_attachment(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<bool> {
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
@@ -91,13 +95,12 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
 pub(crate) fn apply_mesh_changes_to_frontends(
     ctx: &Context,
     tenant: &TenantName,
-    changes: &[MeshChange],
+    changes: &[IncrementalRouterUpdate],
 ) -> Result<bool> {
     let affected_frontends = Vec::from_iter(changes.iter().flat_map(|change| match change {
-        MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
-        MeshChange::BackendJoined(backend) | MeshChange::BackendLeft(backend) => {
-            backend.frontends().collect()
-        }
+        IncrementalRouterUpdate::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
+        IncrementalRouterUpdate::BackendJoined(backend)
+        | IncrementalRouterUpdate::BackendLeft(backend) => backend.frontends().collect(),
         _ => Vec::new(),
     }));
     if affected_frontends.is_empty() {
@@ -106,12 +109,12 @@ pub(crate) fn apply_mesh_changes_to_frontends(
 
     // A full comparison, or a router's creation, may have read the store before these changes. The
     // lock waits for it to finish, so that it cannot overwrite them with older state.
-    let _lock = ctx.lock_services()?;
+    let _lock = ctx.lock_router_service_tables()?;
     let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
         let mut frontends = reader
             .read_frontends(affected_frontends)
-            .or_fail_with(SERVICES_TABLE.read_error_message())?;
-        edit_frontends(ctx, &mut frontends, changes);
+            .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?;
+        apply_remote_changes_in_memory(ctx, &mut frontends, changes);
         Ok(frontends)
     })?;
     apply_or_resync_table(ctx, tenant, plan)
@@ -147,7 +150,7 @@ impl PartialTableReader {
         let Some(router) = RouterNetnsHandle::open(&netns_name)? else {
             return Ok(IncrementalPlan::Changes(Vec::new()));
         };
-        let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;
+        let table = SERVICES_TABLE.open_nft_table_in_netns(Some(&router.netns))?;
         let Some(table) = table.filter(|table| !table.is_dormant) else {
             return Ok(IncrementalPlan::NeedsFullSync);
         };
@@ -162,7 +165,7 @@ impl PartialTableReader {
         let base_chains = services::desired::build_dnat_and_hairpin_chains().chains;
         reader
             .read_related_chains_and_elements(&before, &after, base_chains.keys())
-            .or_fail_with(SERVICES_TABLE.read_error_message())?;
+            .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?;
 
         let mut desired = after.build_chains_and_elements(&reader.snapshot);
         desired.chains.extend(base_chains);
@@ -170,8 +173,8 @@ impl PartialTableReader {
         let changes = table::plan_table_and_route_changes(
             change,
             netns_name,
-            &before.service_address_routes(),
-            &after.service_address_routes(),
+            &before.build_proxy_arp_routes_for_services(),
+            &after.build_proxy_arp_routes_for_services(),
         );
         Ok(IncrementalPlan::Changes(changes))
     }
@@ -193,7 +196,9 @@ impl PartialTableReader {
             };
 
             self.snapshot.elements.insert(count_element);
-            for (set, key) in (0..count).flat_map(|position| frontend.backend_slot_keys(position)) {
+            for (set, key) in
+                (0..count).flat_map(|position| frontend.backend_map_keys_at_position(position))
+            {
                 let Some(backend_element) = self.table.get_element(&set, &key)? else {
                     break;
                 };
@@ -204,7 +209,7 @@ impl PartialTableReader {
     }
 
     /// Reads the maps of all host ports that this host's backends share.
-    fn read_shared_port_maps(&mut self) -> KernelResult<()> {
+    fn read_replica_host_port_nft_maps(&mut self) -> KernelResult<()> {
         for set in services::desired::nft_maps_for_replica_host_ports() {
             self.snapshot.elements.extend(self.table.read_set_elements(&set)?);
         }
@@ -240,7 +245,7 @@ impl PartialTableReader {
             }
         }
         for chain in chains {
-            if let Some(comments) = self.table.read_rule_comments(&chain)? {
+            if let Some(comments) = self.table.read_rule_comments_if_chain_exists(&chain)? {
                 self.snapshot.chains.insert(chain, comments);
             }
         }
@@ -249,14 +254,14 @@ impl PartialTableReader {
 
     /// Pairs each of the local attachments in `records` with whether it should get new connections:
     /// it is healthy, its port exists in the router, and this host is not drained.
-    fn check_backend_eligibility<'r>(
+    fn pair_backends_with_eligibility<'r>(
         &mut self,
         records: impl Iterator<Item = &'r AttachmentRecord>,
         is_host_drained: bool,
     ) -> Result<Vec<(&'r AttachmentRecord, bool)>> {
         let mut eligibility = Vec::new();
         for record in records {
-            let is_eligible = match local_backends::router_port_if_healthy(record) {
+            let is_eligible = match local_backends::router_ifname_if_backend_healthy(record) {
                 Some(port) if !is_host_drained => {
                     links::find(&mut self.router.netlink, port)?.is_some()
                 }
@@ -322,7 +327,7 @@ fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
     // While the store is unreachable, use the cached or saved copy of the fabric's state.
     if ctx.records.is_offline() {
-        let services = mesh::read_with_services(ctx)?.mesh.services;
+        let services = mesh::read_hosts_services_and_backends(ctx)?.mesh.services;
         return Ok(services.drained.contains(&ctx.host));
     }
     Ok(kv.get(&keys::drained_host_key(&ctx.host))?.is_some())
@@ -351,7 +356,7 @@ fn desired_attachment_frontends(
     let all_versions = Vec::from_iter(changed_records.iter().copied().chain(&stored_records));
     let has_host_ports = all_versions.iter().any(|record| attachment_has_non_fabric_ports(record));
     let mut frontends = read_frontends_of_attachments(reader, &all_versions, has_host_ports)
-        .or_fail_with(SERVICES_TABLE.read_error_message())?;
+        .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?;
 
     let is_host_drained = is_this_host_drained(ctx)?;
     let owners = BTreeSet::from_iter(
@@ -361,7 +366,7 @@ fn desired_attachment_frontends(
     let stays_in_tenant = |record: &&AttachmentRecord| {
         record.tenant.as_ref() == Some(tenant) && !is_marked_as_detaching(record, changed_records)
     };
-    let eligibility = reader.check_backend_eligibility(
+    let eligibility = reader.pair_backends_with_eligibility(
         stored_records.iter().filter(stays_in_tenant),
         is_host_drained,
     )?;
@@ -371,11 +376,11 @@ fn desired_attachment_frontends(
     // to the host, so rebuild all shared ports.
     if has_host_ports {
         let publishers = registry.attachments_publishing_ports()?;
-        let eligibility = reader.check_backend_eligibility(
+        let eligibility = reader.pair_backends_with_eligibility(
             publishers.iter().filter(stays_in_tenant),
             is_host_drained,
         )?;
-        rebuild_shared_ports(ctx, &mut frontends, tenant, &publishers, &eligibility)?;
+        recompute_shared_port_frontends(ctx, &mut frontends, tenant, &publishers, &eligibility)?;
     }
     Ok(frontends)
 }
@@ -388,7 +393,7 @@ fn read_frontends_of_attachments(
     has_host_ports: bool,
 ) -> KernelResult<BackendsByFrontend> {
     if has_host_ports {
-        reader.read_shared_port_maps()?;
+        reader.read_replica_host_port_nft_maps()?;
     }
     let backends =
         Vec::from_iter(records.iter().filter_map(|record| MeshBackend::from_record(record)));
@@ -404,7 +409,7 @@ fn is_marked_as_detaching(
 
 /// Replaces all frontends of shared ports with those of `publishers`, which are all of the host's
 /// attachments with published ports.
-fn rebuild_shared_ports(
+fn recompute_shared_port_frontends(
     ctx: &Context,
     frontends: &mut BackendsByFrontend,
     tenant: &TenantName,
@@ -429,18 +434,22 @@ fn is_backend_in_table(
     tenant: &TenantName,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let table = SERVICES_TABLE.open_for_tenant(ctx, tenant)?;
+    let table = SERVICES_TABLE.open_nft_table_in_tenant_router(ctx, tenant)?;
     let Some((mut table, address)) = table.zip(record.addresses.first()) else {
         return Ok(false);
     };
 
     let (set, key) = hairpin_set_and_key(address.ip());
     let element = table.get_element(&set, &key);
-    Ok(element.or_fail_with(SERVICES_TABLE.read_error_message())?.is_some())
+    Ok(element.or_fail_with(SERVICES_TABLE.build_table_read_error_context())?.is_some())
 }
 
 /// Applies `changes` to `frontends`. Adds no backend of a host that is drained or unreachable.
-fn edit_frontends(ctx: &Context, frontends: &mut BackendsByFrontend, changes: &[MeshChange]) {
+fn apply_remote_changes_in_memory(
+    ctx: &Context,
+    frontends: &mut BackendsByFrontend,
+    changes: &[IncrementalRouterUpdate],
+) {
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     // Check again whether each host is drained, because that may have changed while this thread
     // waited for the lock.
@@ -448,15 +457,19 @@ fn edit_frontends(ctx: &Context, frontends: &mut BackendsByFrontend, changes: &[
 
     for change in changes {
         match change {
-            MeshChange::ServiceOpened(ip) => frontends.add_frontend(Frontend::Address(*ip)),
-            MeshChange::BackendJoined(backend) if !is_excluded(&backend.owner.host) => {
+            IncrementalRouterUpdate::ServiceOpened(ip) => {
+                frontends.add_frontend(Frontend::Address(*ip))
+            }
+            IncrementalRouterUpdate::BackendJoined(backend)
+                if !is_excluded(&backend.owner.host) =>
+            {
                 for frontend in backend.frontends() {
                     frontends.add_frontend(frontend);
                 }
                 let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
                 frontends.add_backend(owner, backend.dnat_targets());
             }
-            MeshChange::BackendLeft(backend) => {
+            IncrementalRouterUpdate::BackendLeft(backend) => {
                 let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
                 frontends.remove_backends_if(|other| other == owner);
             }
@@ -471,5 +484,6 @@ fn is_drained_in_cache(ctx: &Context, host: &str) -> bool {
     let Some(cache) = &ctx.records.config().cache else {
         return false;
     };
-    cache.read_contents(|contents| contents.get(&keys::drained_host_key(host)).is_some())
+    cache
+        .with_read_locked_contents(|contents| contents.get(&keys::drained_host_key(host)).is_some())
 }

@@ -18,7 +18,7 @@ use netpipe_sys::firewall::IpFamily;
 /// The backend gets new connections if that link exists, unless the host is drained for
 /// maintenance. An attach that is still in progress counts too, so that the backend is already
 /// active when the attach completes.
-pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
+pub(super) fn router_ifname_if_backend_healthy(record: &AttachmentRecord) -> Option<&IfName> {
     if record.backend.as_ref()?.health != BackendHealth::Healthy || record.detaching {
         return None;
     }

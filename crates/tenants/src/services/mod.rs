@@ -13,7 +13,7 @@ mod table;
 pub(crate) use full_sync::{
     converge_all_routers, plan_service_changes, vips_have_routes_and_backends_veths,
 };
-pub use incremental_sync::has_attachment_drift;
+pub use incremental_sync::service_table_differs_from_attachment;
 pub(crate) use incremental_sync::{
     apply_mesh_changes_to_frontends, sync_services_of_local_attachments, withdraw_backend,
 };

@@ -35,7 +35,7 @@ pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     for (key, value) in &pre_outage_values {
         if let Some(backend) = AttachmentRecord::decode_if_backend(key, value)
             && is_stale(&backend)
-            && !has_restarted(&backend, &current)
+            && !has_healthy_replacement_backend(&backend, &current)
         {
             return Ok(false);
         }
@@ -43,7 +43,7 @@ pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-fn has_restarted(old: &AttachmentRecord, current: &[AttachmentRecord]) -> bool {
+fn has_healthy_replacement_backend(old: &AttachmentRecord, current: &[AttachmentRecord]) -> bool {
     current.iter().any(|new| {
         new.is_healthy_backend()
             && (&new.tenant, &new.addresses) == (&old.tenant, &old.addresses)

@@ -14,7 +14,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::RouterStepNetns;
-use netpipe_plan::router::stale::StaleRouterEntries;
+use netpipe_plan::router::stale::StaleRouterFirewallState;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_spec::TenantName;
 
@@ -24,7 +24,7 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
     layout: build_nft_maps_and_empty_chains,
     describe: describe_nft_table_difference,
     stale: |patch| {
-        StaleRouterEntries::Flows(conntrack_flows_made_stale_by_edit(&patch.element_changes))
+        StaleRouterFirewallState::Flows(conntrack_flows_made_stale_by_edit(&patch.element_changes))
     },
 };
 
@@ -40,7 +40,9 @@ pub(crate) fn existing_service_routes(
         .routes
         .iter()
         .filter(|route| route.link == Some(index))
-        .map(|route| NetnsConfigObject::Route(route.with_link(Some(names::lo_ifname()))))
+        .map(|route| {
+            NetnsConfigObject::Route(route.with_output_link_identifier(Some(names::lo_ifname())))
+        })
         .collect()
 }
 
@@ -57,10 +59,12 @@ pub(super) fn plan_table_and_route_changes(
 ) -> Vec<PlannedChange> {
     let netns = RouterStepNetns::Router(router);
     let is_explained = change.is_some();
-    let deletions =
-        before.difference(after).map(|route| PlannedChange::for_extra_object(&netns, route));
-    let additions =
-        after.difference(before).map(|route| PlannedChange::for_missing_object(&netns, route));
+    let deletions = before
+        .difference(after)
+        .map(|route| PlannedChange::change_deleting_extra_netns_object(&netns, route));
+    let additions = after
+        .difference(before)
+        .map(|route| PlannedChange::change_adding_missing_netns_object(&netns, route));
     let additions = additions
         .map(|addition| if is_explained { addition.without_description() } else { addition });
     deletions.chain(change).chain(additions).collect()
@@ -72,13 +76,13 @@ pub fn read_active_backends(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<BTreeMap<Frontend, Vec<SocketAddr>>> {
-    let Some(mut table) = SERVICES_TABLE.open_for_tenant(ctx, tenant)? else {
+    let Some(mut table) = SERVICES_TABLE.open_nft_table_in_tenant_router(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
 
     let snapshot = table
         .read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?))
-        .or_fail_with(SERVICES_TABLE.read_error_message())?
+        .or_fail_with(SERVICES_TABLE.build_table_read_error_context())?
         .unwrap_or_default();
     let frontends = BackendsByFrontend::from_set_elements(&snapshot.elements).0.into_iter();
     Ok(frontends.map(|(frontend, backends)| (frontend, backends.into_keys().collect())).collect())

@@ -39,7 +39,8 @@ pub(crate) fn plan_host_table_change(
         return Err(nft_diff::table_owned_by_other_store_error(UNDERLAY_FIREWALL_TABLE, verb));
     }
 
-    let store_ports = [membership.fabric.client_port(), membership.fabric.peer_port()];
+    let store_ports =
+        [membership.fabric.store_client_port(), membership.fabric.store_raft_peer_port()];
     let control_plane = UnderlayFirewallInputs {
         control_port: membership.fabric.control_port,
         store_ports: membership.etcd.is_none().then_some(store_ports),

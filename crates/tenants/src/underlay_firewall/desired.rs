@@ -12,7 +12,8 @@ use std::net::IpAddr;
 
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE,
-    base_chain, build_table, match_ifname, match_not_ifname, regular_chain, rule,
+    build_hooked_base_chain, build_table, build_unhooked_chain, match_ifname, match_not_ifname,
+    rule,
 };
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_plan::router::names::{
@@ -102,20 +103,25 @@ pub fn build_host_nft_table(
     let needs_sender_elements = !source_rules.is_empty();
 
     let mut input_rules = build_sender_check_rules(overlay, &senders_set);
-    input_rules.extend(build_host_service_rules());
+    input_rules.extend(build_remote_tenant_input_drop_rules());
     input_rules.extend(store_limits.rules);
 
     let chains = vec![
-        base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source_rules),
-        base_chain("own", NfHook::Output, RAW_PRIORITY, build_output_rules(overlay, control_plane)),
-        base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
-        base_chain(
+        build_hooked_base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source_rules),
+        build_hooked_base_chain(
+            "own",
+            NfHook::Output,
+            RAW_PRIORITY,
+            build_output_rules(overlay, control_plane),
+        ),
+        build_hooked_base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
+        build_hooked_base_chain(
             "forward",
             NfHook::Forward,
             FILTER_PRIORITY,
             build_forward_rules(tenant_to_host_chain.name),
         ),
-        base_chain(
+        build_hooked_base_chain(
             "leaving",
             NfHook::Postrouting,
             AFTER_SRCNAT_PRIORITY,
@@ -129,11 +135,11 @@ pub fn build_host_nft_table(
     let mut elements = build_host_address_elements(hosts);
     elements.extend(control_plane.lans.iter().map(build_lan_link_element));
     if needs_sender_elements {
-        elements.extend(build_sender_elements(overlay, hosts, &senders_set));
+        elements.extend(build_allowed_tunnel_sender_elements(overlay, hosts, &senders_set));
     }
 
     NftTable {
-        sets: list_sets(store_limits.sets, senders_set),
+        sets: build_underlay_nft_sets(store_limits.sets, senders_set),
         elements,
         ..build_table(UNDERLAY_FIREWALL_TABLE, store, chains)
     }
@@ -141,7 +147,7 @@ pub fn build_host_nft_table(
 
 /// Returns the table's sets. `addresses` has every address of the fabric's hosts, while
 /// `senders_set` has only the other hosts' tunnel endpoints.
-fn list_sets(connection_count_sets: Vec<NftSet>, senders_set: NftSet) -> Vec<NftSet> {
+fn build_underlay_nft_sets(connection_count_sets: Vec<NftSet>, senders_set: NftSet) -> Vec<NftSet> {
     let mut sets =
         Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
     sets.extend(connection_count_sets);
@@ -171,7 +177,7 @@ fn build_anti_spoof_chain() -> NftChain {
         rule!("bridged frames" => NftExpr::LinkKind(Source, "bridge"), Accept),
         rule!(comment => NftExpr::FailsReversePath, Drop),
     ];
-    regular_chain("forged", rules)
+    build_unhooked_chain("forged", rules)
 }
 
 /// Builds the chain that drops tunnel packets which the host has routed from containers' links.
@@ -183,7 +189,7 @@ fn build_drop_from_containers_chain() -> NftChain {
     let container_link_matches = by_name.into_iter().chain(by_kind);
     let drops =
         container_link_matches.map(|link_match| rule!(ANTI_SPOOF_RULE_COMMENT => link_match, Drop));
-    regular_chain("routed", [build_lan_accept_rule()].into_iter().chain(drops).collect())
+    build_unhooked_chain("routed", [build_lan_accept_rule()].into_iter().chain(drops).collect())
 }
 
 fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
@@ -241,7 +247,12 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
 ) -> NftTable {
     let mut chains = Vec::new();
     if let Some(drop_unverified) = build_unverified_vxlan_drop_rule(overlay) {
-        chains.push(base_chain("source", NfHook::Prerouting, RAW_PRIORITY, vec![drop_unverified]));
+        chains.push(build_hooked_base_chain(
+            "source",
+            NfHook::Prerouting,
+            RAW_PRIORITY,
+            vec![drop_unverified],
+        ));
 
         // Mark outgoing frames as verified too. VXLAN turns an oversized frame into an ICMP error
         // that keeps the frame's mark (its skb priority) and appears to come from the tunnel.
@@ -249,7 +260,7 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
         let to_tunnel = match_ifname(Destination, TUNNEL_IFNAME_PATTERN);
         let mark = NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY);
         let mark_outgoing = rule!("errors for frames that are too big" => to_tunnel, mark);
-        chains.push(base_chain(
+        chains.push(build_hooked_base_chain(
             "leaving",
             NfHook::Postrouting,
             FILTER_PRIORITY,
@@ -345,7 +356,7 @@ fn build_host_address_elements(hosts: &FabricHosts) -> BTreeSet<SetElement> {
 
 /// Returns an element of `senders_set` for each other host that may send tunnel packets to this
 /// host.
-fn build_sender_elements(
+fn build_allowed_tunnel_sender_elements(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
     senders_set: &NftSet,
@@ -388,7 +399,7 @@ fn build_tenant_to_peer_host_chain(
     // open any connection to a fabric host.
     rules.push(rule!("answers" => Established, Accept));
     rules.push(rule!("the kernel cannot mark it" => Drop));
-    regular_chain("services", rules)
+    build_unhooked_chain("services", rules)
 }
 
 /// Builds the `input` rules that accept tunnel packets from the hosts in `senders_set`, mark them
@@ -411,7 +422,7 @@ fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders_set: &NftSet) 
 
 /// Builds the `input` rules that drop new connections from other hosts' tenants, which are
 /// recognised by their TTL.
-fn build_host_service_rules() -> Vec<NftRule> {
+fn build_remote_tenant_input_drop_rules() -> Vec<NftRule> {
     let mut rules = vec![rule!("answers" => Established, Accept)];
     for family in IpFamily::ALL {
         let is_from_tenant = NftExpr::Hops(family, MIN_TENANT_MARKER_TTL, TENANT_MARKER_TTL);
@@ -442,7 +453,7 @@ impl StoreConnectionLimits {
         // Limit both families: a store member that listens on the IPv6 wildcard address accepts
         // IPv4 too.
         for family in IpFamily::ALL {
-            let set = NftSet::new_dynamic(
+            let set = NftSet::new_rule_filled_meter_set(
                 NftSet::name_with_family_suffix(set_stem, family),
                 NftDataType::Address(family),
             );

@@ -13,10 +13,10 @@ pub(super) use super::reassigned_ports::unpublish_reassigned_ports;
 use super::attachment_plan::{AttachmentAction, AttachmentTask, TargetChangePlan};
 use super::attachment_task::{AttachmentUndo, apply_one_attachment_change};
 use super::snapshot::HostRecordsSnapshot;
-use super::{ApplyOptions, ApplyReport, ChangeResult, error_to_signal};
+use super::{ApplyOptions, ApplyReport, ChangeResult, interrupting_signal_of_error};
 use netpipe_attach::attach::MAX_TXN_OPS;
 use netpipe_attach::attach::group::{self, TargetAttachJob};
-use netpipe_attach::attach::{AttachOutcome, SharedProbes};
+use netpipe_attach::attach::{AttachOutcome, SharedAddressProbeGuard};
 use netpipe_attach::record_update::update_attachment_record_only;
 use netpipe_attach::services::backend;
 use netpipe_base::{Error, Result};
@@ -37,7 +37,8 @@ pub(super) fn apply_plans(
     let tasks = plans.iter().flat_map(|plan| &plan.tasks);
     let attaching_tasks = tasks
         .filter(|task| matches!(task.action, AttachmentAction::New | AttachmentAction::Attach(_)));
-    let _shared_probes = SharedProbes::expect(ctx, attaching_tasks.map(|task| &task.request));
+    let _shared_probes =
+        SharedAddressProbeGuard::expect(ctx, attaching_tasks.map(|task| &task.request));
 
     let total = plans.iter().map(|plan| plan.tasks.len()).sum();
     let mut finished_count = 0;
@@ -46,8 +47,9 @@ pub(super) fn apply_plans(
 
     // Attach the batches first. After a signal, put the current batch back, so that the loop below
     // reports it.
-    let deferral_lock = (batch_queue.len() > 1).then(|| ctx.try_lock_deferred_updates());
-    let notrack_update = (batch_queue.len() > 1).then(vlan_notrack::defer_updates);
+    let deferral_lock = (batch_queue.len() > 1).then(|| ctx.try_share_deferred_updates_lock());
+    let notrack_update =
+        (batch_queue.len() > 1).then(vlan_notrack::defer_notrack_updates_until_drop);
     while let Some(batch) = take_next_batch(&mut batch_queue) {
         if note_pending_signal_in_report(ctx, report) {
             batch_queue.extend(batch);
@@ -115,7 +117,7 @@ fn note_pending_signal_in_report(ctx: &Context, report: &mut ApplyReport) -> boo
 }
 
 fn pending_signal(ctx: &Context) -> Option<i32> {
-    error_to_signal(&ctx.interrupt.fail_if_interrupted().err()?)
+    interrupting_signal_of_error(&ctx.interrupt.fail_if_interrupted().err()?)
 }
 
 /// Returns whether the plan can join a batch. Its target must have been found, and its tasks must
@@ -178,9 +180,9 @@ fn attach_batch(
     }
 
     let jobs: Vec<TargetAttachJob<'_>> = std::iter::zip(&plans, resolved_targets)
-        .map(|(plan, resolved_target)| plan.to_job(resolved_target))
+        .map(|(plan, resolved_target)| plan.to_target_attach_job(resolved_target))
         .collect();
-    let outcomes = group::try_attach_targets(ctx, &jobs);
+    let outcomes = group::try_attach_targets_in_one_batch(ctx, &jobs);
     let resolved_targets: Vec<ResolvedTarget> =
         jobs.into_iter().map(|job| job.resolved_target).collect();
 
@@ -201,7 +203,7 @@ struct PlanWithoutTarget {
 }
 
 impl PlanWithoutTarget {
-    fn to_job(&self, resolved_target: ResolvedTarget) -> TargetAttachJob<'_> {
+    fn to_target_attach_job(&self, resolved_target: ResolvedTarget) -> TargetAttachJob<'_> {
         TargetAttachJob {
             resolved_target,
             requests: self.tasks.iter().map(|task| &task.request).collect(),
@@ -266,7 +268,7 @@ fn add_target_failure_to_report(
     error: Error,
     report: &mut ApplyReport,
 ) {
-    report.signal = error_to_signal(&error).or(report.signal);
+    report.signal = interrupting_signal_of_error(&error).or(report.signal);
 
     if let Some(first) = changes.next() {
         report.changes.push((first, ChangeResult::Failed(error)));
@@ -355,7 +357,7 @@ fn roll_back_target(
     undos: Vec<AttachmentUndo>,
     mut error: Error,
 ) -> (Error, Option<i32>) {
-    let signal = pending_signal(ctx).or(error_to_signal(&error));
+    let signal = pending_signal(ctx).or(interrupting_signal_of_error(&error));
     if undos.is_empty() {
         return (error, signal);
     }

@@ -3,10 +3,10 @@
 
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::access::labels;
-use netpipe_attach::attach::ChangeMode;
+use netpipe_attach::attach::AttachmentChangeMode;
 use netpipe_attach::attach::compare::already_attached_error;
 use netpipe_attach::attach::decision::{
-    AttachAction, AttachDecision, AttachmentFacts, decide_change,
+    AttachAction, AttachDecision, AttachDecisionInputs, decide_how_to_change_attachment,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
@@ -21,7 +21,7 @@ pub(super) enum AttachmentAction {
     Unchanged,
     New,
     /// The attachment is changed as by the command, in this mode.
-    Attach(ChangeMode),
+    Attach(AttachmentChangeMode),
     /// The record matches the file, but the kernel's state differs from the record.
     Repair,
     /// Only the traffic shaping differs.
@@ -31,14 +31,14 @@ pub(super) enum AttachmentAction {
 }
 
 /// An action, with the differences that call for it as phrases for the user.
-pub(super) struct FileDecision {
+pub(super) struct ExplainedAttachmentAction {
     pub action: AttachmentAction,
     pub reasons: Vec<String>,
     /// `None` unless the record describes a finished attachment of this container.
     pub decision: Option<AttachDecision>,
 }
 
-impl FileDecision {
+impl ExplainedAttachmentAction {
     pub(super) fn without_reasons(action: AttachmentAction) -> Self {
         Self { action, reasons: Vec::new(), decision: None }
     }
@@ -50,9 +50,9 @@ pub(super) fn decide_attachment_action(
     resolved_target: &ResolvedTarget,
     request: &AttachRequest,
     record: &AttachmentRecord,
-) -> Result<FileDecision> {
+) -> Result<ExplainedAttachmentAction> {
     let ctx = host_records.ctx;
-    let mode = choose_mode(host_records, request, record);
+    let mode = choose_attachment_change_mode(host_records, request, record);
     let is_replaceable = may_replace(host_records, request, record);
 
     // The attach first recovers such a record, and decides then.
@@ -62,35 +62,35 @@ pub(super) fn decide_attachment_action(
         } else {
             "it belongs to an earlier container".into()
         };
-        let mode = if is_replaceable { mode } else { ChangeMode::Extend };
-        return Ok(FileDecision {
+        let mode = if is_replaceable { mode } else { AttachmentChangeMode::Extend };
+        return Ok(ExplainedAttachmentAction {
             reasons: vec![reason],
-            ..FileDecision::without_reasons(AttachmentAction::Attach(mode))
+            ..ExplainedAttachmentAction::without_reasons(AttachmentAction::Attach(mode))
         });
     }
 
     let object = AttachmentObject { record: record.clone() };
     let drift = compare_object_with_host(checker, &object)?;
     let networks = host_records.network_specs();
-    let mut facts = AttachmentFacts::read(ctx, request, record, &networks);
+    let mut facts = AttachDecisionInputs::read(ctx, request, record, &networks);
     let lists = labels::read_access_lists(ctx, resolved_target)?;
-    facts.label_lists = record.applicable_lists(lists, facts.find_network(record));
+    facts.label_lists = record.filter_enforceable_access_lists(lists, facts.find_network(record));
     facts.drift = drift.lines;
 
-    let decision = match decide_change(request, record, &facts, mode) {
+    let decision = match decide_how_to_change_attachment(request, record, &facts, mode) {
         Err(error) if !is_replaceable => return Err(add_ownership_hints(error, record)),
         result => result?,
     };
     // Any file may set the access lists and services of an attachment that a command has created.
     let changes_other_topology =
-        record.topology.is_some() && decision.difference.changes_lists_or_services();
-    let splits_shared_port = splits_shared_port(host_records, record, &decision);
+        record.topology.is_some() && decision.difference.changes_access_lists_or_services();
+    let splits_shared_port = changes_service_of_shared_host_port(host_records, record, &decision);
     let mut reasons = decision.reasons.clone();
     if splits_shared_port {
         reasons.push("it shares a port with another backend of its service".into());
     }
     if !is_replaceable
-        && (decision.replaces_settings() || changes_other_topology || splits_shared_port)
+        && (decision.has_conflicting_settings() || changes_other_topology || splits_shared_port)
     {
         let error = already_attached_error(record, &reasons);
         return Err(add_ownership_hints(error, record));
@@ -101,7 +101,7 @@ pub(super) fn decide_attachment_action(
             "`{}` of `{}` keeps {guard}, which this file is not known to have set; `{}` removes it",
             record.owner.ifname,
             record.owner.target,
-            guard.removal_option()
+            guard.cli_option_that_removes_guard()
         ));
     }
 
@@ -116,20 +116,20 @@ pub(super) fn decide_attachment_action(
         AttachAction::Repair if can_repair => AttachmentAction::Repair,
         _ => AttachmentAction::Attach(mode),
     };
-    Ok(FileDecision { action, reasons, decision: Some(decision) })
+    Ok(ExplainedAttachmentAction { action, reasons, decision: Some(decision) })
 }
 
-pub(super) fn choose_mode(
+pub(super) fn choose_attachment_change_mode(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
-) -> ChangeMode {
+) -> AttachmentChangeMode {
     if host_records.should_prune_settings_of(record.topology.as_ref()) {
-        ChangeMode::Prune
+        AttachmentChangeMode::Prune
     } else if may_replace(host_records, request, record) {
-        ChangeMode::Move
+        AttachmentChangeMode::Move
     } else {
-        ChangeMode::Extend
+        AttachmentChangeMode::Extend
     }
 }
 
@@ -165,23 +165,24 @@ pub(super) fn gives_up_ports(
     }
 
     let networks = host_records.network_specs();
-    let facts = AttachmentFacts::read(host_records.ctx, request, record, &networks);
-    let mode = choose_mode(host_records, request, record);
-    decide_change(request, record, &facts, mode).is_ok_and(|decision| {
+    let facts = AttachDecisionInputs::read(host_records.ctx, request, record, &networks);
+    let mode = choose_attachment_change_mode(host_records, request, record);
+    decide_how_to_change_attachment(request, record, &facts, mode).is_ok_and(|decision| {
         decision.desired.publish == request.publish
-            && (decision.replaces_settings() || splits_shared_port(host_records, record, &decision))
+            && (decision.has_conflicting_settings()
+                || changes_service_of_shared_host_port(host_records, record, &decision))
     })
 }
 
 /// Returns whether a backend changes its service while another backend publishes one of its ports.
 /// Changing them one by one would leave two services on that port, so both must give it up first.
-fn splits_shared_port(
+fn changes_service_of_shared_host_port(
     host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,
     decision: &AttachDecision,
 ) -> bool {
     if record.backend.is_none()
-        || record.published_ports_service() == decision.desired.services.first()
+        || record.service_owning_published_ports() == decision.desired.services.first()
     {
         return false;
     }

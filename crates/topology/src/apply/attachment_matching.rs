@@ -4,11 +4,13 @@ use std::slice::from_ref;
 
 use ipnetwork::IpNetwork;
 
-use super::attachment_decision::{choose_mode, may_replace};
+use super::attachment_decision::{choose_attachment_change_mode, may_replace};
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::access::labels;
 use netpipe_attach::attach::compare::{self, diff_request_against_record};
-use netpipe_attach::attach::decision::{AttachmentFacts, ChangeMode, decide_change};
+use netpipe_attach::attach::decision::{
+    AttachDecisionInputs, AttachmentChangeMode, decide_how_to_change_attachment,
+};
 use netpipe_attach::attach::omitted_options;
 use netpipe_base::Result;
 use netpipe_registry::record::AttachmentRecord;
@@ -57,7 +59,8 @@ impl MatchingPass {
                 diff_request_against_record(request, record).only_prefix_lengths_conflict()
             }
             (Self::Command, None) => {
-                choose_mode(host_records, request, record) == ChangeMode::Move
+                choose_attachment_change_mode(host_records, request, record)
+                    == AttachmentChangeMode::Move
                     && compare::find_matching_attachment(request, from_ref(record)).is_some()
             }
             (Self::Reuse, None) => can_reuse_pruned_attachment(host_records, request, record),
@@ -108,19 +111,21 @@ pub(super) fn has_guard_of_others(
     record: &AttachmentRecord,
 ) -> bool {
     let ctx = host_records.ctx;
-    if record.guard_setters.has_setter_besides(&ctx.origin.guard_setter()) {
+    if record.guard_setters.is_any_guard_set_by_someone_else(&ctx.origin.guard_setter()) {
         return true;
     }
 
     // A guard without a recorded setter counts too, unless it comes from a label.
     let networks = host_records.network_specs();
-    let mut facts = AttachmentFacts::read(ctx, request, record, &networks);
+    let mut facts = AttachDecisionInputs::read(ctx, request, record, &networks);
     if let Ok(target) = ctx.resolve_target(&record.owner.target, None)
         && let Ok(lists) = labels::read_access_lists(ctx, &target)
     {
-        facts.label_lists = record.applicable_lists(lists, facts.find_network(record));
+        facts.label_lists =
+            record.filter_enforceable_access_lists(lists, facts.find_network(record));
     }
-    let decision = decide_change(request, record, &facts, ChangeMode::Prune);
+    let decision =
+        decide_how_to_change_attachment(request, record, &facts, AttachmentChangeMode::Prune);
     !decision.is_ok_and(|decision| decision.guards.unclaimed.is_empty())
 }
 
@@ -136,7 +141,7 @@ fn can_reuse_pruned_attachment(
     record: &AttachmentRecord,
 ) -> bool {
     is_prunable_and_replaceable(host_records, request, record)
-        && !blocks_other_attachment(host_records, request, record)
+        && !holds_address_wanted_by_other(host_records, request, record)
         && is_network_left_unchanged(host_records, record)
         && omitted_options::can_change_in_place(
             request,
@@ -157,7 +162,7 @@ fn is_prunable_and_replaceable(
 /// Returns whether another attachment in the file needs an address that `record` has now and
 /// `request` gives up. For an attachment of the same target, needing any address in the same subnet
 /// counts too.
-fn blocks_other_attachment(
+fn holds_address_wanted_by_other(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -167,10 +172,10 @@ fn blocks_other_attachment(
         request.static_addresses().all(|address| address.ip != *freed_address)
     });
     let mut other_requests = host_records.topology.attachments.iter().map(|item| &item.request);
-    other_requests.any(|other| needs_freed_address(other, request, &freed_addresses))
+    other_requests.any(|other| other_request_needs_freed_address(other, request, &freed_addresses))
 }
 
-fn needs_freed_address(
+fn other_request_needs_freed_address(
     other: &AttachRequest,
     request: &AttachRequest,
     freed_addresses: &[IpNetwork],

@@ -7,7 +7,9 @@ use std::time::Duration;
 pub(super) use super::attachment_decision::{AttachmentAction, may_replace};
 pub(super) use super::attachment_matching::match_requests_to_records;
 
-use super::attachment_decision::{FileDecision, decide_attachment_action, gives_up_ports};
+use super::attachment_decision::{
+    ExplainedAttachmentAction, decide_attachment_action, gives_up_ports,
+};
 use super::link_lookup::file_item_to_attach_request;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, ApplyReport, ChangeAction, ResourceChange, ResourceKind};
@@ -181,7 +183,9 @@ fn plan_one_attachment(
     request: Result<AttachRequest>,
     record: Option<&AttachmentRecord>,
 ) -> AttachmentTask {
-    let reject = |error: Error| FileDecision::without_reasons(AttachmentAction::Rejected(error));
+    let reject = |error: Error| {
+        ExplainedAttachmentAction::without_reasons(AttachmentAction::Rejected(error))
+    };
 
     // If no request could be built, reject the attachment, and use the file's entry as it stands to
     // describe it.
@@ -205,7 +209,7 @@ fn plan_one_attachment(
         }
         // The request has no record, or its target was not found. In the second case, the plan
         // carries the lookup's error and fails as a whole.
-        _ => FileDecision::without_reasons(AttachmentAction::New),
+        _ => ExplainedAttachmentAction::without_reasons(AttachmentAction::New),
     };
     build_attachment_task(host_records, request, record, decision)
 }
@@ -254,9 +258,9 @@ fn build_attachment_task(
     host_records: &HostRecordsSnapshot<'_>,
     request: AttachRequest,
     record: Option<&AttachmentRecord>,
-    file_decision: FileDecision,
+    file_decision: ExplainedAttachmentAction,
 ) -> AttachmentTask {
-    let FileDecision { action, reasons, decision } = file_decision;
+    let ExplainedAttachmentAction { action, reasons, decision } = file_decision;
     let gives_up_ports = matches!(action, AttachmentAction::Attach(_))
         && decision.is_some()
         && record.is_some_and(|record| gives_up_ports(host_records, &request, record));
@@ -316,7 +320,7 @@ fn assign_ifnames_to_new_links(
         // Ignore the error here: the attach will report it.
         return;
     };
-    host_records.hide_detached_links(&resolved_target.target, &mut netns_state);
+    host_records.remove_detached_links_from_snapshot(&resolved_target.target, &mut netns_state);
 
     // Avoid the names in the target's records, those that the file asks for, and those of the veth
     // ends that other targets' attachments put into this target.

@@ -2,7 +2,7 @@
 
 use super::attachment_plan::{AttachmentAction, AttachmentTask};
 use super::{ApplyOptions, repairs};
-use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, ChangeMode};
+use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, AttachmentChangeMode};
 use netpipe_attach::change::{recover, remove, update};
 use netpipe_attach::detach::{self, InterfaceSelector};
 use netpipe_attach::services::backend;
@@ -38,7 +38,7 @@ pub(super) fn apply_one_attachment_change(
     }
 
     let outcome = run_task_action(ctx, task, options)?;
-    undos.extend(AttachmentUndo::list_for_outcome(&outcome, task.record.as_ref()));
+    undos.extend(AttachmentUndo::list_undo_steps_for_outcome(&outcome, task.record.as_ref()));
     apply_traffic_shaping(ctx, task, outcome, undos)
 }
 
@@ -48,10 +48,13 @@ fn run_task_action(
     options: &ApplyOptions,
 ) -> Result<AttachOutcome> {
     match (&task.action, &task.record) {
-        (AttachmentAction::Rejected(error), _) => Err(clone_error(error)),
-        (AttachmentAction::New, _) | (_, None) => {
-            attach::change_attachment(ctx, &task.request, ChangeMode::Extend, options.wait)
-        }
+        (AttachmentAction::Rejected(error), _) => Err(copy_error_message_hints_and_kind(error)),
+        (AttachmentAction::New, _) | (_, None) => attach::change_attachment(
+            ctx,
+            &task.request,
+            AttachmentChangeMode::Extend,
+            options.wait,
+        ),
         (AttachmentAction::Attach(mode), Some(record)) => {
             let mut request = task.request.clone();
             request.ifname = Some(record.owner.ifname.clone());
@@ -144,7 +147,7 @@ fn apply_traffic_shaping(
 
 /// Copies an error's message, hints and kind. An error of a kind other than usage, conflict and not
 /// found becomes a plain failure.
-fn clone_error(error: &Error) -> Error {
+fn copy_error_message_hints_and_kind(error: &Error) -> Error {
     let text = error.to_string();
     let copy = match error.kind() {
         ErrorKind::Usage => Error::usage(text),
@@ -181,7 +184,10 @@ pub(super) enum AttachmentUndo {
 impl AttachmentUndo {
     /// Returns the steps that undo an attach outcome. `before` is the attachment's record from before
     /// the attach, if it had one.
-    fn list_for_outcome(outcome: &AttachOutcome, before: Option<&AttachmentRecord>) -> Vec<Self> {
+    fn list_undo_steps_for_outcome(
+        outcome: &AttachOutcome,
+        before: Option<&AttachmentRecord>,
+    ) -> Vec<Self> {
         if let Some(record_before_change) = &outcome.changed_in_place {
             return vec![Self::Revert(record_before_change.clone())];
         }

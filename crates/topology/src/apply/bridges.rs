@@ -93,7 +93,7 @@ fn build_bridge_task(
     let ctx = host_records.ctx;
     let name = &item.name;
     let record = host_records.bridges.iter().find(|record| record.name == *name);
-    if let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, name)? {
+    if let Some(awaited) = ownership::find_unavailable_bridge_taken_by_manager(ctx, name)? {
         return Err(awaited.to_error());
     }
 
@@ -115,21 +115,21 @@ fn build_bridge_task(
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let mut exact_config = build_exact_config(item, record);
     if host_records.should_prune_settings(is_owned) {
-        task.exact_change = plan_exact_change(host_records, &exact_config, record)?;
+        task.exact_change = plan_exact_bridge_reconfiguration(host_records, &exact_config, record)?;
     } else if (is_owned || host_records.options.replace)
-        && let Some(merged) = merge_without_pruning(ctx, exact_config.clone(), record)?
+        && let Some(merged) = merge_file_options_over_recorded(ctx, exact_config.clone(), record)?
     {
         exact_config = merged;
-        task.exact_change = plan_exact_change(host_records, &exact_config, record)?;
+        task.exact_change = plan_exact_bridge_reconfiguration(host_records, &exact_config, record)?;
     }
     if task.exact_change.is_some() {
         task.settings = Some(exact_config);
     } else if let Some(record) = record {
-        plan_additions_to_record(host_records, item, record, &exact_config, &mut task)?;
+        reduce_task_to_missing_settings(host_records, item, record, &exact_config, &mut task)?;
     }
 
     if let Some(settings) = &mut task.settings {
-        task.deferred_addresses = split_off_deferred_addresses(host_records, settings);
+        task.deferred_addresses = split_off_ips_still_held_by_attachments(host_records, settings);
     }
     if !item.ports.is_empty() {
         plan_nic_port_adds_and_repairs(ctx, item, &mut task)?;
@@ -140,7 +140,7 @@ fn build_bridge_task(
 
 /// Merges the file's options over the bridge's, if that replaces a value. Only pruning removes
 /// addresses and ports, or restores the default VLAN protocol.
-fn merge_without_pruning(
+fn merge_file_options_over_recorded(
     ctx: &Context,
     mut named: DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
@@ -154,7 +154,7 @@ fn merge_without_pruning(
             named.vlans = recorded.vlans.or(named.vlans);
         }
     }
-    change::merge_if_options_differ(ctx, &named)
+    change::fill_in_recorded_options_if_changing(ctx, &named)
 }
 
 /// Returns the part of a desired configuration that the recorded configuration lacks, or `None` if
@@ -181,7 +181,7 @@ fn options_missing_from_record(
 
 /// Plans the reconfiguration that gives a bridge exactly `exact_config`, except for addresses that
 /// attachments have yet to release. Returns `None` if the bridge needs no reconfiguration.
-fn plan_exact_change(
+fn plan_exact_bridge_reconfiguration(
     host_records: &HostRecordsSnapshot<'_>,
     exact_config: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
@@ -204,7 +204,7 @@ fn plan_exact_change(
 
 /// Reduces the task to the settings that the bridge's record lacks, and to repairs. Leaves the task
 /// unchanged if the bridge must be created as the file says.
-fn plan_additions_to_record(
+fn reduce_task_to_missing_settings(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
     record: &BridgeRecord,
@@ -239,13 +239,13 @@ fn plan_additions_to_record(
         return Ok(());
     }
 
-    task.vanished_ports = list_vanished_ports(ctx, item, recorded)?;
+    task.vanished_ports = list_recorded_nics_missing_on_host(ctx, item, recorded)?;
     task.settings = additions;
 
     // Read the record again, because applying the file's VLANs may have changed it since the
     // snapshot.
     let current_record = bridge::bridge_record::find(ctx, &item.name)?;
-    task.repairs.add_if_drifted(
+    task.repairs.queue_repair_if_drifted(
         ctx,
         ObjectKind::Bridge,
         current_record.as_ref().unwrap_or(record),
@@ -255,7 +255,7 @@ fn plan_additions_to_record(
 
 /// Moves the addresses that attachments have yet to release from `additions` into a separate
 /// change. Returns `None` if there are no such addresses.
-fn split_off_deferred_addresses(
+fn split_off_ips_still_held_by_attachments(
     host_records: &HostRecordsSnapshot<'_>,
     additions: &mut DesiredBridgeConfig,
 ) -> Option<DesiredBridgeConfig> {
@@ -283,11 +283,11 @@ fn will_attachment_release_ip(
     };
 
     let mut records = host_records.attachments.values().flatten();
-    records.any(|record| has_ip(record) && will_lose_ip(host_records, record, ip))
+    records.any(|record| has_ip(record) && will_attachment_lose_ip(host_records, record, ip))
 }
 
 /// Returns whether applying the file takes `ip` from the attachment, by changing or pruning it.
-fn will_lose_ip(
+fn will_attachment_lose_ip(
     host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -299,7 +299,7 @@ fn will_lose_ip(
         .map(|item| &item.request)
         .filter(|request| canonicalize_netns_path(&request.target) == record.owner.target)
         .collect();
-    if target_requests.iter().any(|request| may_keep_ip(request, ip)) {
+    if target_requests.iter().any(|request| may_request_end_up_with_ip(request, ip)) {
         return false;
     }
 
@@ -312,11 +312,11 @@ fn will_lose_ip(
 
 /// Returns whether a request could end up with `ip`: it names that address, or lets netpipe choose
 /// one, which may be the same.
-fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
+fn may_request_end_up_with_ip(request: &AttachRequest, ip: IpAddr) -> bool {
     request.wants_auto_address() || request.static_addresses().any(|address| address.ip.ip() == ip)
 }
 
-fn list_vanished_ports(
+fn list_recorded_nics_missing_on_host(
     ctx: &Context,
     item: &BridgeItem,
     recorded: &RecordedBridgeConfig,
@@ -368,7 +368,7 @@ fn plan_nic_port_adds_and_repairs(
     let records = port::list_nic_port_records_of_bridge(ctx, &item.name)?;
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
-            task.repairs.add_if_drifted(ctx, ObjectKind::Port, record)?;
+            task.repairs.queue_repair_if_drifted(ctx, ObjectKind::Port, record)?;
             // If the port is recorded with the same choice about taking over the NIC's addresses,
             // and has been set up since the last boot, then at most a repair is needed.
             let is_recorded_as_desired = port.take_address == Some(record.moved.is_some());
@@ -431,7 +431,7 @@ fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> Desir
 }
 
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
-    let mut commands = bridge_commands(ctx, task)?;
+    let mut commands = list_bridge_dry_run_commands(ctx, task)?;
     let changes_bridge = !commands.is_empty() || !task.repairs.is_empty();
 
     let mut follow_up_commands = task.repairs.dry_run_commands(ctx)?;
@@ -452,12 +452,12 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     }
 
     if let Some(deferred) = &task.deferred_addresses {
-        commands.extend(deferred_address_commands(deferred));
+        commands.extend(list_deferred_address_dry_run_commands(deferred));
     }
     Ok(commands)
 }
 
-fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
+fn list_bridge_dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let name = &task.name;
     let port_del_command =
         |nic: &IfName| command!("netpipe bridge port del", name, nic).to_string();
@@ -493,7 +493,7 @@ pub(super) fn check_repairable(
         .map_err(|error| error.with_prefix(&format!("cannot repair bridge {}", task.name)))
 }
 
-fn deferred_address_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
+fn list_deferred_address_dry_run_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
     let existing_addresses = [];
     let is_bridge_up = true;
     let steps = bridge::plan_addresses_and_link_up(deferred, &existing_addresses, is_bridge_up);

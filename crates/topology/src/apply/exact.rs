@@ -3,7 +3,7 @@
 
 use super::{
     ApplyOptions, ChangeAction, ChangeResult, PruneMode, ResolvedTopology, ResourceChange, apply,
-    plan, resolve_single_object,
+    plan, resolve_fileless_topology,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -59,7 +59,7 @@ impl ExactObjectRequest {
     }
 
     fn new(ctx: &Context, topology: Topology) -> Result<Self> {
-        let topology = resolve_single_object(ctx, topology, &EXACT_APPLY_OPTIONS)?;
+        let topology = resolve_fileless_topology(ctx, topology, &EXACT_APPLY_OPTIONS)?;
         Ok(Self { topology })
     }
 

@@ -30,10 +30,10 @@ enum GroupOutcome {
 }
 
 #[derive(Default)]
-pub(super) struct TaskGroups(BTreeMap<IfName, GroupOutcome>);
+pub(super) struct BatchedTaskOutcomes(BTreeMap<IfName, GroupOutcome>);
 
-impl TaskGroups {
-    pub fn has_finished(&self, task: &PlannedTask) -> bool {
+impl BatchedTaskOutcomes {
+    pub fn has_task_finished_in_batch(&self, task: &PlannedTask) -> bool {
         let outcome = link_name(task).and_then(|name| self.0.get(name));
         matches!(outcome, Some(GroupOutcome::Finished(_)))
     }
@@ -50,8 +50,8 @@ impl TaskGroups {
             let later_tasks = later_changes.iter().map(|(_, task)| task);
             let tasks = [task].into_iter().chain(later_tasks);
             match as_port_vlans(task) {
-                Some(item) => self.set_port_vlans(ctx, &item.bridge, tasks),
-                None => self.add_tunnels(ctx, tasks),
+                Some(item) => self.set_bridge_port_vlans_in_batch(ctx, &item.bridge, tasks),
+                None => self.create_new_tunnels_in_batch(ctx, tasks),
             }
         }
         match self.0.remove(name)? {
@@ -60,7 +60,11 @@ impl TaskGroups {
         }
     }
 
-    fn add_tunnels<'a>(&mut self, ctx: &Context, tasks: impl Iterator<Item = &'a PlannedTask>) {
+    fn create_new_tunnels_in_batch<'a>(
+        &mut self,
+        ctx: &Context,
+        tasks: impl Iterator<Item = &'a PlannedTask>,
+    ) {
         let specs = tasks.map_while(as_new_tunnel);
         let specs = specs.filter(|spec| !self.0.contains_key(&spec.name));
         for (name, result) in guarded_host_tunnel::add_group(ctx, specs) {
@@ -68,7 +72,7 @@ impl TaskGroups {
         }
     }
 
-    fn set_port_vlans<'a>(
+    fn set_bridge_port_vlans_in_batch<'a>(
         &mut self,
         ctx: &Context,
         bridge: &IfName,

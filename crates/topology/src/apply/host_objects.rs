@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::host_object_task::{HostObjectTask, TaskGroups};
+use super::host_object_task::{BatchedTaskOutcomes, HostObjectTask};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeResult, ResourceChange, ResourceKind, SectionPlan, bridges, networks, prune,
@@ -56,7 +56,7 @@ impl DeferredBridgeAddresses {
     }
 }
 
-pub(super) fn apply_network_and_link_sections(
+pub(super) fn apply_networks_bridges_vlans_and_tunnels(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> DeferredBridgeAddresses {
@@ -76,14 +76,15 @@ pub(super) fn apply_network_and_link_sections(
         let bulk_ctx = defers_engine_files.then(|| prune::context_for_bulk_change(ctx, &[]));
         let task_ctx = bulk_ctx.as_ref().unwrap_or(ctx);
 
-        let _deferral_lock = (tasks.len() > 1).then(|| ctx.try_lock_deferred_updates());
-        let _notrack_update = (tasks.len() > 1).then(vlan_notrack::defer_updates);
-        let mut groups = TaskGroups::default();
+        let _deferral_lock = (tasks.len() > 1).then(|| ctx.try_share_deferred_updates_lock());
+        let _notrack_update =
+            (tasks.len() > 1).then(vlan_notrack::defer_notrack_updates_until_drop);
+        let mut groups = BatchedTaskOutcomes::default();
         let mut tasks = tasks.into_iter();
         while let Some((change, task)) = tasks.next() {
             // If the user has interrupted the command, the remaining changes are only listed, so
             // that the report shows what was left undone.
-            if report.signal.is_some() && !groups.has_finished(&task) {
+            if report.signal.is_some() && !groups.has_task_finished_in_batch(&task) {
                 report.changes.push((change, ChangeResult::NotStarted));
                 continue;
             }
@@ -95,7 +96,7 @@ pub(super) fn apply_network_and_link_sections(
             if matches!(change.kind, ResourceKind::Bridge | ResourceKind::Tunnel) {
                 outdated_networks.get_or_insert_with(|| {
                     let (tasks, _) =
-                        without_new_warnings(ctx, || plan_managed_networks(host_records));
+                        run_discarding_new_warnings(ctx, || plan_managed_networks(host_records));
                     tasks.into_iter().map(|(change, _)| change.name).collect()
                 });
             }
@@ -217,7 +218,7 @@ pub(super) fn dry_run_commands(
 }
 
 /// Runs `action`, and discards the warnings that it adds.
-pub(super) fn without_new_warnings<T>(ctx: &Context, action: impl FnOnce() -> T) -> T {
+pub(super) fn run_discarding_new_warnings<T>(ctx: &Context, action: impl FnOnce() -> T) -> T {
     let earlier_warnings = ctx.take_warnings();
     let result = action();
     let _ = ctx.take_warnings();

@@ -98,7 +98,7 @@ pub(super) fn file_item_to_attach_request(
         request.default_route = true;
     }
     request.inherit_network_vlan(resolved.vlan)?;
-    host_target::validate_and_adapt_request(&mut request)?;
+    host_target::validate_host_request_and_set_ifname(&mut request)?;
     request.validated()
 }
 

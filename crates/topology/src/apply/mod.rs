@@ -36,11 +36,11 @@ use std::time::Duration;
 
 pub use exact::{ExactApplyOutcome, ExactDryRunReport, ExactObjectRequest};
 use netpipe_attach::attach::AttachOutcome;
-use netpipe_attach::attach::batch::error_to_signal;
+use netpipe_attach::attach::batch::interrupting_signal_of_error;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_spec::Topology;
-pub(crate) use preflight::resolve_single_object;
+pub(crate) use preflight::resolve_fileless_topology;
 pub use preflight::{ResolvedTopology, resolve_and_validate};
 use snapshot::HostRecordsSnapshot;
 
@@ -66,12 +66,13 @@ pub fn apply(
     resolved.check_networks_unchanged(&host_records)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
     if to_prune.has_early_removals() {
-        to_prune.remove_before_apply(ctx, &mut report);
+        to_prune.prune_attachments_tunnels_before_apply(ctx, &mut report);
         host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     }
     host_records.pruned_networks.clone_from(&to_prune.networks);
 
-    let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
+    let deferred_ports =
+        host_objects::apply_networks_bridges_vlans_and_tunnels(&host_records, &mut report);
     ownership::claim_shared_objects_in_file(&host_records, &mut report);
 
     // Any change has ended the first snapshot.
@@ -94,7 +95,7 @@ pub fn apply(
         attachment_apply::prune_services_left_by_backends(&host_records, &report);
     }
     deferred_ports.add_to_bridges(ctx, &mut report);
-    to_prune.remove_after_apply(ctx, &mut report);
+    to_prune.prune_remaining_objects_after_apply(ctx, &mut report);
 
     if report.unchanged > 0
         && let Ok(mut netlink) = ctx.open_host_netlink()
@@ -275,7 +276,7 @@ pub struct ApplyReport {
 impl ApplyReport {
     fn add_result(&mut self, change: ResourceChange, result: Result<()>) {
         if let Err(error) = &result {
-            self.signal = error_to_signal(error).or(self.signal);
+            self.signal = interrupting_signal_of_error(error).or(self.signal);
         }
         let change_result = result.map_or_else(ChangeResult::Failed, |()| ChangeResult::Done);
         self.changes.push((change, change_result));
@@ -296,8 +297,8 @@ fn context_with_topology_as_owner(
     let is_file =
         options.prune != PruneMode::Settings && matches!(ctx.origin, RequestOrigin::Netpipe);
     match &topology.name {
-        Some(name) => ctx.for_origin(RequestOrigin::Topology(name.clone())),
-        None if is_file => ctx.for_origin(RequestOrigin::UnnamedTopology),
+        Some(name) => ctx.clone_with_request_origin(RequestOrigin::Topology(name.clone())),
+        None if is_file => ctx.clone_with_request_origin(RequestOrigin::UnnamedTopology),
         None => ctx.clone(),
     }
 }

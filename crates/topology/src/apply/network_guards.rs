@@ -41,19 +41,21 @@ pub(super) fn keep_omitted_guards(
     let resets_options = !request.is_partial && host_records.options.prune != PruneMode::No;
     let requester = host_records.ctx.origin.guard_setter();
     let mut refused = Vec::new();
-    for guard in old.list_guards() {
+    for guard in old.list_security_guards_that_are_set() {
         if spec.has_guard(guard) || request.removed_guards.contains(&guard) {
             continue;
         }
 
         let action = match guard {
             _ if !resets_options => OmittedGuardAction::Keep,
-            Guard::Exit => decide_omitted_exit(host_records, old, left_tenant.is_some()),
-            _ => record.guard_setters.decide_omitted(guard, &requester),
+            Guard::Exit => {
+                decide_whether_to_keep_tenant_exit(host_records, old, left_tenant.is_some())
+            }
+            _ => record.guard_setters.decide_keep_remove_or_refuse_omitted_guard(guard, &requester),
         };
         match action {
             OmittedGuardAction::Remove => {}
-            OmittedGuardAction::Refuse if old.allows_everything(guard) => {}
+            OmittedGuardAction::Refuse if old.is_guard_an_allow_any_access_list(guard) => {}
             OmittedGuardAction::Refuse => refused.push((guard, old.format_guard_option(guard))),
             // The exit would become that of the new tenant's other networks too.
             OmittedGuardAction::Keep if guard == Guard::Exit && left_tenant.is_some() => {
@@ -63,7 +65,7 @@ pub(super) fn keep_omitted_guards(
                     command!("netpipe network add", name, "--no-exit")
                 )));
             }
-            OmittedGuardAction::Keep => spec.copy_guard(guard, old),
+            OmittedGuardAction::Keep => spec.copy_guard_option_from_other_spec(guard, old),
         }
     }
 
@@ -81,7 +83,7 @@ pub(super) fn keep_omitted_guards(
 
 /// An exit belongs to the whole tenant. So it stays for a network that the request does not reach, and
 /// if anybody else has named it for any network.
-fn decide_omitted_exit(
+fn decide_whether_to_keep_tenant_exit(
     host_records: &HostRecordsSnapshot<'_>,
     old: &NetworkSpec,
     leaves_tenant: bool,
@@ -96,7 +98,10 @@ fn decide_omitted_exit(
             return OmittedGuardAction::Keep;
         }
 
-        match record.guard_setters.decide_omitted(Guard::Exit, &requester) {
+        match record
+            .guard_setters
+            .decide_keep_remove_or_refuse_omitted_guard(Guard::Exit, &requester)
+        {
             OmittedGuardAction::Keep if record.guard_setters.get(Guard::Exit).is_none() => {}
             OmittedGuardAction::Keep => return OmittedGuardAction::Keep,
             other => action = other,

@@ -13,7 +13,8 @@ use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_attach::network_change::{
-    describe_member_updates, sync_local_attachments_to_network, update_network_and_members,
+    describe_planned_attachment_updates, sync_local_attachments_to_network,
+    update_network_and_its_attachments,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -121,8 +122,12 @@ fn plan_repairs(
     compared_objects: &mut BTreeSet<ObjectId>,
 ) -> Result<ExplainedNetworkTask> {
     let repairs = plan_router_and_nat_repairs(host_records, spec, compared_objects)?;
-    let mut reasons =
-        describe_member_updates(host_records.ctx, name, record, &host_records.pruned_attachments)?;
+    let mut reasons = describe_planned_attachment_updates(
+        host_records.ctx,
+        name,
+        record,
+        &host_records.pruned_attachments,
+    )?;
     reasons.extend_from_slice(&repairs.reasons);
     Ok(ExplainedNetworkTask { task: NetworkTask::Repair(name.clone(), repairs), reasons })
 }
@@ -147,8 +152,12 @@ fn plan_existing_network_edit(
     // Some attachment records do not say which of their settings came from the network. For them,
     // `original` keeps the network's earlier settings to compare with.
     after.original = find_original_network_settings(host_records.ctx, name, record, spec)?;
-    let reasons =
-        describe_member_updates(host_records.ctx, name, &after, &host_records.pruned_attachments)?;
+    let reasons = describe_planned_attachment_updates(
+        host_records.ctx,
+        name,
+        &after,
+        &host_records.pruned_attachments,
+    )?;
 
     let edit = NetworkEdit {
         before: record.clone(),
@@ -184,7 +193,8 @@ pub(super) fn list_members_given_new_link_or_route(
         for (request, record) in pair_requests_with_records(host_records, &target, &items) {
             let changes_link =
                 request.link.name != record.link || request.vlan != record.access_vlan();
-            let loses_route = keeps_segment && drops_default_route(host_records, &request, record);
+            let loses_route =
+                keeps_segment && will_prune_default_route_option(host_records, &request, record);
             if may_replace(host_records, &request, record) && (changes_link || loses_route) {
                 moved.push(record.owner.clone());
             }
@@ -221,7 +231,7 @@ fn pair_requests_with_records<'r>(
 }
 
 /// Returns whether pruning removes the attachment's `--default-route`, because the file omits it.
-fn drops_default_route(
+fn will_prune_default_route_option(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -242,15 +252,15 @@ pub(super) fn with_kept_guards_and_excludes(
     keep_omitted_guards(host_records, item, record, &mut spec)?;
 
     for exclusion in &record.engine_exclusions {
-        withhold_address(&mut spec, exclusion.ip, &record.spec);
+        exclude_ip_from_allocation(&mut spec, exclusion.ip, &record.spec);
     }
-    spec.keep_order_of(&record.spec);
+    spec.adopt_recorded_order_of_equal_lists(&record.spec);
     Ok(spec)
 }
 
 /// Keeps `spec` from allocating `ip`. The address stays a gateway if it is one in `recorded` and its
 /// subnet has no other. Otherwise it is excluded.
-fn withhold_address(spec: &mut NetworkSpec, ip: IpAddr, recorded: &NetworkSpec) {
+fn exclude_ip_from_allocation(spec: &mut NetworkSpec, ip: IpAddr, recorded: &NetworkSpec) {
     let is_withheld =
         spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
     if is_withheld {
@@ -290,7 +300,7 @@ fn plan_router_and_nat_repairs(
     for id in ids {
         let is_first_use = compared_objects.insert(id.clone());
         if is_first_use && let Some(object) = id.load_object(ctx)? {
-            repairs.add_if_drifted(ctx, id.kind, &*object)?;
+            repairs.queue_repair_if_drifted(ctx, id.kind, &*object)?;
         }
     }
     Ok(repairs)
@@ -365,12 +375,16 @@ pub(super) fn specs_match(ctx: &Context, recorded: &NetworkSpec, desired: &Netwo
 pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) -> Result<()> {
     match task {
         NetworkTask::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
-        NetworkTask::Change(name, edit) => {
-            update_network_and_members(ctx, name, &edit.before, &edit.after, &edit.moved_by_file)
-                .map_err(|error| error.with_prefix(&format!("cannot change network `{name}`")))
-        }
+        NetworkTask::Change(name, edit) => update_network_and_its_attachments(
+            ctx,
+            name,
+            &edit.before,
+            &edit.after,
+            &edit.moved_by_file,
+        )
+        .map_err(|error| error.with_prefix(&format!("cannot change network `{name}`"))),
         NetworkTask::Repair(name, repairs) => {
-            container_guard::sync_guards_of_network(ctx, name)?;
+            container_guard::sync_container_filters_of_network(ctx, name)?;
             repairs.repair_objects_of_kind(ctx, ObjectKind::Nat)?;
             repairs.repair_objects_of_kind(ctx, ObjectKind::Router)?;
             sync_local_attachments_to_network(ctx, name)
@@ -384,8 +398,11 @@ pub(super) fn dry_run_commands(ctx: &Context, task: &NetworkTask) -> Result<Vec<
         NetworkTask::Change(name, edit) => {
             let spec = &edit.after.spec;
             let mut command = spec.format_add_command(name);
-            for guard in edit.before.spec.list_guards() {
-                command = command.literal_if(!spec.has_guard(guard), guard.removal_option());
+            for guard in edit.before.spec.list_security_guards_that_are_set() {
+                command = command.append_literal_if(
+                    !spec.has_guard(guard),
+                    guard.cli_option_that_removes_guard(),
+                );
             }
             Ok(vec![command.literal("--exact").into()])
         }

@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_registry::sharing::SharedObjectOwnership;
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{Topology, TopologyName, join_with_commas};
-use netpipe_tenants::ipam::guard_setters::note_repeated_guards;
+use netpipe_tenants::ipam::guard_setters::save_requester_of_unchanged_guards;
 use netpipe_tenants::object_claims::{self, ObjectUsageReader, ObjectUser, SharedObjectName};
 
 /// Registers this topology as a user of the file's objects that another topology or a command
@@ -25,8 +25,9 @@ pub(super) fn claim_shared_objects_in_file(
     for NetworkItem { name, request, .. } in &host_records.topology.networks {
         let object = SharedObjectName::Network(name.clone());
         if let Some(record) = host_records.find_network(name)
-            && !has_failed(report, &object)
-            && let Err(error) = note_repeated_guards(host_records.ctx, name, record, &request.spec)
+            && !has_change_to_object_failed(report, &object)
+            && let Err(error) =
+                save_requester_of_unchanged_guards(host_records.ctx, name, record, &request.spec)
         {
             let warning = format!("cannot record who has set the guards of {object}: {error}");
             host_records.ctx.warn(warning);
@@ -42,16 +43,17 @@ pub(super) fn claim_shared_objects_in_file(
     let defined = list_objects_in_file(host_records.topology);
     let mut objects = Vec::new();
     for RecordedObject { object, owner, .. } in list_recorded_objects(host_records) {
-        if may_claim(host_records, owner)
+        if may_register_as_object_user(host_records, owner)
             && defined.contains(&object)
-            && !has_failed(report, &object)
+            && !has_change_to_object_failed(report, &object)
         {
             objects.push(object);
         }
     }
 
     if let Some(first) = objects.first()
-        && let Err(error) = object_claims::claim_for_topology_or_command(host_records.ctx, &objects)
+        && let Err(error) =
+            object_claims::record_topology_or_command_as_user(host_records.ctx, &objects)
     {
         report.add_result(build_report_entry_for_object(first, String::new()), Err(error));
     }
@@ -145,13 +147,13 @@ fn list_recorded_objects<'s>(
         sharing: &record.sharing,
     });
     let bridges =
-        host_records.bridges.iter().filter(|record| record.records_bridge_itself()).map(|record| {
-            RecordedObject {
+        host_records.bridges.iter().filter(|record| record.has_bridge_config_or_topology()).map(
+            |record| RecordedObject {
                 object: SharedObjectName::Bridge(record.name.clone()),
                 owner: record.topology.as_ref(),
                 sharing: &record.sharing,
-            }
-        });
+            },
+        );
     let networks = host_records.networks.iter().map(|(name, record)| RecordedObject {
         object: SharedObjectName::Network(name.clone()),
         owner: record.topology.as_ref(),
@@ -173,7 +175,7 @@ fn build_report_entry_for_object(object: &SharedObjectName, description: String)
     ResourceChange::new(ChangeAction::Change, kind, &name, description)
 }
 
-fn has_failed(report: &ApplyReport, object: &SharedObjectName) -> bool {
+fn has_change_to_object_failed(report: &ApplyReport, object: &SharedObjectName) -> bool {
     let (kind, name) = report_kind_and_name(object);
     report.changes.iter().any(|(change, result)| {
         !matches!(result, ChangeResult::Done) && change.kind == kind && change.name == name
@@ -182,7 +184,10 @@ fn has_failed(report: &ApplyReport, object: &SharedObjectName) -> bool {
 
 /// Returns whether the file may register as a user of an object that belongs to the topology
 /// `owner`, or to none.
-fn may_claim(host_records: &HostRecordsSnapshot<'_>, owner: Option<&TopologyName>) -> bool {
+fn may_register_as_object_user(
+    host_records: &HostRecordsSnapshot<'_>,
+    owner: Option<&TopologyName>,
+) -> bool {
     if host_records.is_owned_by_topology(owner) || host_records.ctx.origin.is_compose_provider() {
         return false;
     }

@@ -9,18 +9,18 @@ use std::collections::HashMap;
 
 use super::attachment_plan::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
 use super::host_object_task::HostObjectTask;
-use super::host_objects::{self, without_new_warnings};
+use super::host_objects::{self, run_discarding_new_warnings};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, DryRunChange, PruneMode, ResourceKind,
     bridges, prune, read_ahead,
 };
 use netpipe_attach::attach::draft::{AttachmentDraft, HostSnapshot, ResolvedAttachPoint};
-use netpipe_attach::attach::open::open_target_with_known_peer_ends;
+use netpipe_attach::attach::open::open_target_netns_without_veth_peer;
 use netpipe_attach::attach::{self, DryRunHost};
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::with_pin_steps;
+use netpipe_context::messages::with_mtu_pin_steps_for_dry_run;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address;
@@ -48,7 +48,7 @@ pub(super) fn build_plan(
     let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
     let mut plan = ApplyPlan { changes: early_removals, ..ApplyPlan::default() };
 
-    read_ahead::read_owners_of_link_addresses(&host_records);
+    read_ahead::prefetch_owners_of_link_addresses(&host_records);
     for plan_section in host_objects::SECTION_PLANNERS {
         let (tasks, unchanged_count) = plan_section(&host_records);
         plan.unchanged += unchanged_count;
@@ -75,7 +75,7 @@ pub(super) fn build_plan(
     plan.unchanged += report.unchanged;
     ctx.interrupt.fail_if_interrupted()?;
 
-    read_ahead::read_owners_of_attachment_addresses(&host_records, &target_plans);
+    read_ahead::prefetch_owners_of_attachment_addresses(&host_records, &target_plans);
     for target_plan in target_plans {
         ctx.interrupt.fail_if_interrupted()?;
         plan.changes.extend(dry_run_target_changes(&host_records, &new_bridges, target_plan));
@@ -198,7 +198,7 @@ impl<'a> SimulatedTarget<'a> {
         let veth_peer_ends = host_records.veth_peers.get(&resolved_target.target).cloned();
         let veth_peer_ends = veth_peer_ends.unwrap_or_default();
 
-        let mut open_target = open_target_with_known_peer_ends(
+        let mut open_target = open_target_netns_without_veth_peer(
             host_records.ctx,
             resolved_target,
             requests,
@@ -206,7 +206,10 @@ impl<'a> SimulatedTarget<'a> {
             veth_peer_ends,
         )?;
 
-        host_records.hide_detached_links(&resolved_target.target, &mut open_target.netns_state);
+        host_records.remove_detached_links_from_snapshot(
+            &resolved_target.target,
+            &mut open_target.netns_state,
+        );
         Ok(Self {
             open_target,
             records,
@@ -230,7 +233,7 @@ impl<'a> SimulatedTarget<'a> {
         match task.action {
             // Plan a new attachment against the simulated state, and then add it to that state.
             // This does not work for a veth pair between two targets, a NIC, or DHCP or SLAAC.
-            AttachmentAction::New if !request.needs_peer_nic_or_lease() => {
+            AttachmentAction::New if !request.needs_veth_peer_or_host_nic_or_lease() => {
                 self.simulate_new_attachment(host_records, new_bridges, &request)
             }
             AttachmentAction::Attach(mode) => {
@@ -239,10 +242,10 @@ impl<'a> SimulatedTarget<'a> {
                 if let Some(attach_point) =
                     predict_planned_bridge_or_router(ctx, new_bridges, &host_snapshot, &request)?
                 {
-                    host_snapshot.insert_planned_link(&request, attach_point);
+                    host_snapshot.cache_planned_attach_point(&request, attach_point);
                 }
                 let host = DryRunHost {
-                    will_be_freed: &|address| host_records.may_free_address(address),
+                    will_be_freed: &|address| host_records.may_apply_free_address(address),
                     ..DryRunHost::from_snapshot(host_snapshot)
                 };
                 Ok(attach::dry_run_change(ctx, &request, mode, None, host)?.commands)
@@ -294,7 +297,7 @@ impl<'a> SimulatedTarget<'a> {
             ctx,
             &planned.record,
             &self.host_snapshot.networks,
-            |address_record| host_records.may_free_address(address_record),
+            |address_record| host_records.may_apply_free_address(address_record),
         )?;
 
         attach::add_planned_link_to_snapshot(
@@ -314,8 +317,8 @@ impl<'a> SimulatedTarget<'a> {
                 && matches!(step, Step::AddBridge { name, .. } if name == bridge)
         };
 
-        let nsenter_prefix = resolved_target.nsenter_prefix();
-        Ok(with_pin_steps(&planned.steps)
+        let nsenter_prefix = resolved_target.build_nsenter_command_prefix();
+        Ok(with_mtu_pin_steps_for_dry_run(&planned.steps)
             .iter()
             .filter(|step| !creates_bridge_again(step))
             .map(|step| step.to_shell_command_in_plan(&planned.steps, &nsenter_prefix))
@@ -348,7 +351,7 @@ fn predict_planned_bridge_or_router(
                 name,
                 spec,
                 store,
-                ctx.fabric_overlay(),
+                ctx.local_fabric_overlay_config(),
             );
             router.map(AttachPoint::Router)
         }
@@ -374,7 +377,7 @@ pub(super) fn list_prunable_objects(
     let prune_options = ApplyOptions { prune: PruneMode::Own, ..*options };
 
     // Discard the second plan's warnings, because they repeat the first plan's.
-    let prune_plan = without_new_warnings(ctx, || build_plan(ctx, topology, &prune_options));
+    let prune_plan = run_discarding_new_warnings(ctx, || build_plan(ctx, topology, &prune_options));
 
     let prune_changes = prune_plan.map_or_else(|_| Vec::new(), |plan| plan.changes);
     prune_changes

@@ -3,9 +3,9 @@
 //! An object that others still need stays, and the topology merely gives up its *claim* to it.
 //! `--prune=all` removes objects regardless of their owners and users. There are two phases:
 //!
-//! - *Early*, `remove_before_apply`: what could be in the way of new objects. That is attachments,
+//! - *Early*, `prune_attachments_tunnels_before_apply`: what could be in the way of new objects. That is attachments,
 //!   tunnels, and then the managed networks that are left unused.
-//! - *Late*, `remove_after_apply`: the rest, such as a bridge whose containers the apply first
+//! - *Late*, `prune_remaining_objects_after_apply`: the rest, such as a bridge whose containers the apply first
 //!   moves elsewhere. The order is managed networks, ports' VLANs, bridges, and other networks.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeAction, DryRunChange, PruneMode, ResourceChange, ResourceKind, ownership,
 };
-use netpipe_attach::attach::compare::keeps_link;
+use netpipe_attach::attach::compare::requests_same_attach_point_and_kind;
 use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, command};
@@ -96,7 +96,7 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         }
     }
     if prunes_all {
-        to_prune.include_unrecorded_bridges(host_records)?;
+        to_prune.add_unrecorded_bridges_to_prune_set(host_records)?;
     }
 
     // A name is pruned once, even if both a tunnel and a bridge record have it.
@@ -110,14 +110,17 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         names.dedup();
     }
 
-    to_prune.schedule_exclusive_networks(host_records);
+    to_prune.split_into_early_and_late_removals(host_records);
     Ok(to_prune)
 }
 
 impl PruneSet {
     /// Adds the Linux bridges that `bridge add` or a topology created, and all of netpipe's Open
     /// vSwitch bridges, even if they have no record.
-    fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
+    fn add_unrecorded_bridges_to_prune_set(
+        &mut self,
+        host_records: &HostRecordsSnapshot<'_>,
+    ) -> Result<()> {
         let links = links::list(&mut host_records.ctx.open_host_netlink()?)?;
         let linux_bridges = links
             .iter()
@@ -138,7 +141,7 @@ impl PruneSet {
 
     /// Divides the pruned networks that occupy a subnet or VLAN into those removed before and after the
     /// apply.
-    fn schedule_exclusive_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
+    fn split_into_early_and_late_removals(&mut self, host_records: &HostRecordsSnapshot<'_>) {
         for name in &self.networks {
             let record = host_records.find_network(name);
             if !record.is_some_and(|record| record.spec.is_managed() || record.spec.vlan.is_some())
@@ -246,7 +249,7 @@ fn reject_rename_of_guarded(
     let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
     for request in new_requests {
         if let Some(new_name) = &request.ifname
-            && (is_owned || keeps_link(request, record))
+            && (is_owned || requests_same_attach_point_and_kind(request, record))
             && has_guard_of_others(host_records, request, record)
         {
             let message = format!(
@@ -315,7 +318,7 @@ fn build_object_removal_report_entry(object: &SharedObjectName) -> ResourceChang
 
 fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
-    let description = format!("from {}", record.link_label());
+    let description = format!("from {}", record.link_name_for_display());
     ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, description)
 }
 
@@ -348,7 +351,7 @@ impl PruneSet {
 
     /// Removes the pruned attachments and tunnels, and the managed networks that are unused
     /// afterwards.
-    pub fn remove_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
+    pub fn prune_attachments_tunnels_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         let planned = self.attachments.iter();
         let requests = Vec::from_iter(planned.map(|planned| (&planned.target, &planned.selector)));
         let results = detach::detach_from_targets(ctx, &requests);
@@ -358,7 +361,7 @@ impl PruneSet {
         }
 
         if !self.tunnels.is_empty() {
-            let _deferral_lock = ctx.try_lock_deferred_updates();
+            let _deferral_lock = ctx.try_share_deferred_updates_lock();
             let tunnels = self.tunnels.iter().cloned();
             let objects = tunnels.map(SharedObjectName::Tunnel);
             let bulk_ctx = context_for_bulk_change(ctx, &self.tunnels);
@@ -371,7 +374,7 @@ impl PruneSet {
 
     /// Removes the remaining pruned networks, port VLANs and bridges, and takes the topology off
     /// the users of the objects that others still use. Does nothing after a signal.
-    pub fn remove_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
+    pub fn prune_remaining_objects_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         if report.signal.is_some() {
             return;
         }
@@ -412,7 +415,7 @@ impl PruneSet {
     ) {
         let networks = Vec::from_iter(names.cloned().map(SharedObjectName::Network));
         if !networks.is_empty() {
-            let _deferral_lock = ctx.try_lock_deferred_updates();
+            let _deferral_lock = ctx.try_share_deferred_updates_lock();
             self.remove_objects(&context_for_bulk_change(ctx, &[]), networks, report);
             setup::sync_cdi_and_podman_networks_or_warn(ctx);
         }
@@ -435,7 +438,12 @@ impl PruneSet {
             let mut finished = Vec::new();
             if batch.len() > 1 {
                 let _ = bulk_ctx.run_unless_interrupted(|| {
-                    bulk_deletion::delete_unused_objects(bulk_ctx, batch, is_unused, &mut finished)
+                    bulk_deletion::delete_unused_networks_and_links(
+                        bulk_ctx,
+                        batch,
+                        is_unused,
+                        &mut finished,
+                    )
                 });
             }
 
@@ -472,7 +480,7 @@ impl PruneSet {
         object: &SharedObjectName,
     ) -> Result<bool> {
         let Some(topology) = &self.user else {
-            prepare_deletion(ctx, object)?;
+            reject_stray_links_or_remove_nic_ports(ctx, object)?;
             object_claims::delete_object_despite_claims(ctx, object)?;
             return Ok(true);
         };
@@ -484,14 +492,14 @@ impl PruneSet {
         // Prepare only if the object will really go, because the preparation takes a bridge's NIC
         // ports out.
         if is_last_user {
-            prepare_deletion(ctx, object)?;
+            reject_stray_links_or_remove_nic_ports(ctx, object)?;
         }
         let user = ObjectUser::Topology(topology.clone());
         object_claims::release_and_delete_if_last_user(
             ctx,
             object,
             &user,
-            is_owner(topology, &usage),
+            is_topology_owner_of_object(topology, &usage),
         )?;
         Ok(is_last_user)
     }
@@ -501,7 +509,7 @@ impl PruneSet {
         (self.dry_run_early_removals(ctx), self.dry_run_late_removals(ctx))
     }
 
-    /// Returns the context for a dry run of the changes that follow `remove_before_apply`.
+    /// Returns the context for a dry run of the changes that follow `prune_attachments_tunnels_before_apply`.
     pub fn context_without_tunnels(&self, ctx: &Context) -> Option<Context> {
         if self.tunnels.is_empty() {
             return None;
@@ -512,7 +520,7 @@ impl PruneSet {
         Some(pruned_ctx)
     }
 
-    /// Lists the changes that `remove_before_apply` would make, in the same order.
+    /// Lists the changes that `prune_attachments_tunnels_before_apply` would make, in the same order.
     fn dry_run_early_removals(&self, ctx: &Context) -> Vec<DryRunChange> {
         let mut removals = Vec::new();
         for planned in &self.attachments {
@@ -532,7 +540,7 @@ impl PruneSet {
         removals
     }
 
-    /// Lists the changes that `remove_after_apply` would make, in the same order.
+    /// Lists the changes that `prune_remaining_objects_after_apply` would make, in the same order.
     fn dry_run_late_removals(&self, ctx: &Context) -> Vec<DryRunChange> {
         let mut removals = Vec::from_iter(self.late_networks.iter().map(dry_run_network_removal));
         for (bridge, port) in &self.vlans {
@@ -556,20 +564,20 @@ impl PruneSet {
 
 /// An object with no recorded users counts as the topology's. A tunnel may have no record, but the
 /// snapshot that selected the object for pruning knows its owner.
-fn is_owner(topology: &TopologyName, usage: &ObjectUsage) -> bool {
+fn is_topology_owner_of_object(topology: &TopologyName, usage: &ObjectUsage) -> bool {
     usage.recorded.owner.as_ref() == Some(topology)
         || usage.recorded == RecordedObjectUsers::default()
 }
 
 fn is_last_user(topology: &TopologyName, usage: &ObjectUsage) -> bool {
     let user = ObjectUser::Topology(topology.clone());
-    usage.is_removed_when_released_by(&user, is_owner(topology, usage))
+    usage.is_removed_when_released_by(&user, is_topology_owner_of_object(topology, usage))
 }
 
 /// If the host needs one of `links`, each removal is checked on its own, and that one is refused.
 pub(super) fn context_for_bulk_change(ctx: &Context, links: &[IfName]) -> Context {
     let mut bulk = BulkChange::default();
-    if links.len() > 1 && host_paths::are_links_dispensable(ctx, links) {
+    if links.len() > 1 && host_paths::can_delete_links_without_cutting_host_off(ctx, links) {
         bulk.dispensable_links = links.to_vec();
     }
     let mut bulk_ctx = ctx.clone();
@@ -637,7 +645,7 @@ fn remove_recorded_port_vlans(
 
 /// Prepares an object's deletion. For a network, fails if it has stray links, which exist in the
 /// kernel without a record. For a bridge, removes its recorded NIC ports.
-fn prepare_deletion(ctx: &Context, object: &SharedObjectName) -> Result<()> {
+fn reject_stray_links_or_remove_nic_ports(ctx: &Context, object: &SharedObjectName) -> Result<()> {
     match object {
         SharedObjectName::Network(name) => {
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;

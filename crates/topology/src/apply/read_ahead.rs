@@ -19,7 +19,7 @@ struct PlannedAddresses<'a> {
     has_auto: bool,
 }
 
-pub(super) fn read_owners_of_link_addresses(host_records: &HostRecordsSnapshot<'_>) {
+pub(super) fn prefetch_owners_of_link_addresses(host_records: &HostRecordsSnapshot<'_>) {
     let topology = host_records.topology;
     let of_link = |name, ips| PlannedAddresses {
         segment: Segment::new(name, None),
@@ -39,10 +39,10 @@ pub(super) fn read_owners_of_link_addresses(host_records: &HostRecordsSnapshot<'
         let ips = item.spec.addresses.iter().map(|address| address.ip.ip());
         planned.push(of_link(&item.spec.name, ips.collect()));
     }
-    let _ = read_owners(host_records, &planned);
+    let _ = prefetch_address_owners(host_records, &planned);
 }
 
-pub(super) fn read_owners_of_attachment_addresses(
+pub(super) fn prefetch_owners_of_attachment_addresses(
     host_records: &HostRecordsSnapshot<'_>,
     plans: &[TargetChangePlan],
 ) {
@@ -57,10 +57,10 @@ pub(super) fn read_owners_of_attachment_addresses(
             has_auto: request.wants_auto_address(),
         });
     }
-    let _ = read_owners(host_records, &planned);
+    let _ = prefetch_address_owners(host_records, &planned);
 }
 
-fn read_owners(
+fn prefetch_address_owners(
     host_records: &HostRecordsSnapshot<'_>,
     planned: &[PlannedAddresses<'_>],
 ) -> Result<()> {
@@ -88,6 +88,6 @@ fn read_owners(
         }
     }
 
-    registry.read_small_spaces_ahead(&searched_spaces)?;
-    registry.read_address_owners(lookups.into_iter()).map(drop)
+    registry.prefetch_small_address_spaces(&searched_spaces)?;
+    registry.read_ip_owners_with_address_space(lookups.into_iter()).map(drop)
 }

@@ -60,8 +60,8 @@ fn ports_not_reassigned(
     // Backends of one service may share published ports. If this attachment stays in its service,
     // keep each port that it still requests, even if another attachment requests that port too.
     let desired = task.decision.as_ref().map(|decision| &decision.desired);
-    let keeps_service =
-        record.published_ports_service() == desired.and_then(|desired| desired.services.first());
+    let keeps_service = record.service_owning_published_ports()
+        == desired.and_then(|desired| desired.services.first());
     let own_ports: HashSet<&PortMapping> = task.request.publish.iter().collect();
     let is_shared = |port: &PortMapping| keeps_service && own_ports.contains(port);
 

@@ -16,7 +16,7 @@ pub(super) struct PendingRepairs {
 }
 
 impl PendingRepairs {
-    pub fn add_if_drifted(
+    pub fn queue_repair_if_drifted(
         &mut self,
         ctx: &Context,
         kind: ObjectKind,

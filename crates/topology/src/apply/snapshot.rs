@@ -107,7 +107,7 @@ impl<'a> HostRecordsSnapshot<'a> {
             networks,
             networks_after_apply: OnceCell::new(),
             // Only a fabric records which tenant numbers are taken.
-            tenant_numbers: match ctx.fabric_overlay() {
+            tenant_numbers: match ctx.local_fabric_overlay_config() {
                 Some(_) => registry.used_tenant_numbers()?,
                 None => TakenTenantNumbers::default(),
             },
@@ -149,7 +149,11 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     /// Removes the links of the simulated detaches from a snapshot of the target's namespace.
-    pub fn hide_detached_links(&self, target: &Target, netns_state: &mut NetnsSnapshot) {
+    pub fn remove_detached_links_from_snapshot(
+        &self,
+        target: &Target,
+        netns_state: &mut NetnsSnapshot,
+    ) {
         for owner in self.detached.iter().filter(|owner| owner.target == *target) {
             netns_state.remove_link(&owner.ifname);
         }
@@ -175,7 +179,7 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     /// Returns whether applying the file may free an address that currently has an owner.
-    pub fn may_free_address(&self, record: &AddressRecord) -> bool {
+    pub fn may_apply_free_address(&self, record: &AddressRecord) -> bool {
         let Some(owner) = &record.owner else {
             // No attachment has the address. If a link of the host has it, pruning may remove that
             // link.

@@ -53,12 +53,12 @@ impl TunnelTask {
     /// Returns how a dry run of `tunnel add` treats the existing tunnel. An exact change ignores
     /// it, because the change takes its place.
     fn existing_tunnel_policy(&self) -> tunnels::ExistingTunnelPolicy {
-        tunnels::ExistingTunnelPolicy::ignore_if(self.is_exact())
+        tunnels::ExistingTunnelPolicy::ignore_existing_tunnel_if_replaced(self.is_exact())
     }
 }
 
 fn describe_tunnel(spec: &TunnelSpec) -> String {
-    let first_address = spec.first_destination().or(spec.group).or(spec.local);
+    let first_address = spec.remote_ip_or_absent_host_fallback().or(spec.group).or(spec.local);
     format!("{} to {}", spec.kind, join_with_commas(first_address.iter().chain(&spec.peers)))
 }
 
@@ -146,7 +146,7 @@ fn plan_existing_tunnel_change(
     // If no setting has to be changed or removed, the tunnel may still lack a peer or a VLAN, or
     // need a repair.
     let mode = if reasons.is_empty() {
-        plan_extension(ctx, record, &spec, reasons)?
+        plan_adding_missing_peers_and_vlans(ctx, record, &spec, reasons)?
     } else {
         TunnelChangeMode::Exact
     };
@@ -165,7 +165,7 @@ fn describe_exact_change(
 
 /// Plans only to add missing peers and VLANs, and to repair the tunnel. Adds what it finds to
 /// `reasons`.
-fn plan_extension(
+fn plan_adding_missing_peers_and_vlans(
     ctx: &Context,
     record: &TunnelRecord,
     spec: &TunnelSpec,
@@ -173,7 +173,7 @@ fn plan_extension(
 ) -> Result<TunnelChangeMode> {
     reasons.extend(describe_missing_peers_and_vlans(record, spec));
     let mut repairs = PendingRepairs::default();
-    repairs.add_if_drifted(ctx, ObjectKind::Tunnel, record)?;
+    repairs.queue_repair_if_drifted(ctx, ObjectKind::Tunnel, record)?;
     reasons.extend(repairs.reasons.iter().cloned());
 
     // Do not repair a tunnel whose last operation was interrupted, because a repair might roll that
@@ -208,7 +208,7 @@ fn with_existing_peers_and_vlans(
     let extended = amend::with_requested_peers_and_vlans(record, spec);
     let mut merged = spec.clone();
     merged.peers.extend(extended.peers);
-    merged.hosts.extend(record.absent_hosts().cloned());
+    merged.hosts.extend(record.peer_hosts_marked_absent().cloned());
     // If the file says nothing about VLANs, keep all of the tunnel's. Otherwise the file's settings
     // apply, but with the tagged VLANs of both.
     if merged.vlans.is_empty() {
@@ -232,8 +232,10 @@ fn with_existing_peers_and_vlans(
 
 pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> Result<()> {
     if task.is_exact() {
-        return netpipe_tenants::guarded_host_tunnel::apply_exact_options(ctx, &task.spec)
-            .map(drop);
+        return netpipe_tenants::guarded_host_tunnel::create_or_reconfigure_guarded_tunnel(
+            ctx, &task.spec,
+        )
+        .map(drop);
     }
     let mut spec = task.spec.clone();
     if let TunnelChangeMode::Extend(repairs) = &task.mode
@@ -241,10 +243,10 @@ pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> R
     {
         repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
         // The repair may have followed a host away from an address in `spec`.
-        spec = tunnels::hosts::resolve_named_addresses(ctx, &spec)?;
+        spec = tunnels::hosts::update_request_to_current_host_ips(ctx, &spec)?;
     }
     // Adding a tunnel that exists already gives it the missing peers and VLANs.
-    netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &spec).map(drop)
+    netpipe_tenants::guarded_host_tunnel::add_tunnel_with_container_drop_rules(ctx, &spec).map(drop)
 }
 
 /// Returns the commands that a dry run prints for `task`. The tunnel's bridge need not exist yet if
@@ -262,7 +264,9 @@ pub(super) fn dry_run_commands(
     let mut commands = Vec::new();
     if let Some(record) = find_tunnel_record(host_records, spec) {
         match task.mode {
-            TunnelChangeMode::Extend(_) => return dry_run_extension(ctx, record, spec),
+            TunnelChangeMode::Extend(_) => {
+                return dry_run_adding_peers_and_vlans(ctx, record, spec);
+            }
             TunnelChangeMode::Exact if new_bridge.is_none() => {
                 return dry_run_exact_change(ctx, record, spec);
             }
@@ -290,13 +294,14 @@ fn find_bridge_to_be_created<'r>(
     host_records.topology.bridges.iter().find(|bridge| bridge.name == *name)
 }
 
-fn dry_run_extension(
+fn dry_run_adding_peers_and_vlans(
     ctx: &Context,
     record: &TunnelRecord,
     spec: &TunnelSpec,
 ) -> Result<Vec<String>> {
     let extended = amend::with_requested_peers_and_vlans(record, spec);
-    let mut steps = tunnels::hosts::plan_following(ctx, record)?.unwrap_or_default();
+    let mut steps =
+        tunnels::hosts::plan_update_to_current_endpoint_ips(ctx, record)?.unwrap_or_default();
     steps.extend(TunnelAmendment::new(ctx, record, extended)?.plan_steps(ctx)?);
     Ok(messages::steps_to_shell_commands(&steps, NsenterPrefix::NONE))
 }

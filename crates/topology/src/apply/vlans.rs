@@ -20,7 +20,8 @@ pub(super) fn find_unchanged_ports(host_records: &HostRecordsSnapshot<'_>) -> BT
     for item in &host_records.topology.vlans {
         let record = host_records.bridges.iter().find(|record| record.name == item.bridge);
         if let Some(recorded) = record.and_then(|record| record.vlans_of_port(&item.port))
-            && item_with_kept_edits(host_records, item, &recorded.edits).edits == recorded.edits
+            && merge_recorded_vlan_edits_into_item(host_records, item, &recorded.edits).edits
+                == recorded.edits
         {
             let items = items_by_bridge.entry(&item.bridge).or_default();
             items.push((&item.port, &recorded.edits));
@@ -52,7 +53,7 @@ pub(super) fn plan_change(
         change.action = ChangeAction::Change;
     }
 
-    let desired = item_with_kept_edits(host_records, item, &recorded);
+    let desired = merge_recorded_vlan_edits_into_item(host_records, item, &recorded);
 
     let commands = dry_run_commands(host_records, &desired);
     let is_unchanged = desired.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
@@ -63,7 +64,7 @@ pub(super) fn plan_change(
 }
 
 /// Returns `item` with the port's `recorded` edits merged in, unless the apply prunes those.
-fn item_with_kept_edits(
+fn merge_recorded_vlan_edits_into_item(
     host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
     recorded: &VlanEdits,
@@ -121,7 +122,7 @@ pub(super) fn dry_run_for_new_port(
 ) -> Vec<String> {
     let port = port.clone();
     let before = PortVlans::for_access_port(VlanId::DEFAULT);
-    let desired = edits.applied_to(before.clone(), before.pvid);
+    let desired = edits.port_vlans_with_edits_applied(before.clone(), before.pvid);
     let step = VlanStep::SetPortVlans { port, is_bridge_itself, desired, before };
     step.to_shell_command().lines().map(Into::into).collect()
 }

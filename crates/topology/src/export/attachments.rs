@@ -13,7 +13,7 @@ use netpipe_spec::topology::{MappingBuilder, add_link_config_to_yaml};
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, HOST_KEYWORD, HOST_NETNS_PATH, LinkKind, LinkMode, LinkSpec,
     Mac, MacArg, Mtu, NetworkName, NetworkSpec, NicSubinterfaceMode, Target, TrafficShape,
-    has_ovs_prefix,
+    name_starts_with_ovs,
 };
 use netpipe_tenants::ipam::network;
 
@@ -128,7 +128,7 @@ fn format_link_arg(record: &AttachmentRecord) -> String {
 
     let name_implies_kind = match record.kind {
         LinkKind::Bridge => name.as_str().starts_with("br"),
-        LinkKind::Ovs => has_ovs_prefix(name),
+        LinkKind::Ovs => name_starts_with_ovs(name),
         LinkKind::Dummy => name.as_str() == LinkKind::Dummy.as_str(),
         _ => false,
     };
@@ -151,7 +151,7 @@ fn clear_default_link_options(
 
     config.mac.take_if(|MacArg(mac)| is_default_mac(record, *mac));
     if let Some(peer) = &record.peer {
-        let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
+        let derived = names::derive_container_side_mac(&peer.attachment_id(&record.owner.host));
         config.peer_mac.take_if(|MacArg(mac)| *mac == derived);
     }
 
@@ -170,7 +170,7 @@ fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
         LinkKind::Phys => {
             record.original_nic_state.as_ref().is_none_or(|original| original.mac == mac)
         }
-        _ => record.shares_parent_mac() || mac == names::derive_target_mac(&record.owner),
+        _ => record.shares_parent_mac() || mac == names::derive_container_side_mac(&record.owner),
     }
 }
 

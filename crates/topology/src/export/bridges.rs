@@ -15,7 +15,7 @@ use netpipe_registry::record::PERMANENT_BRIDGE_OWNER_MARK;
 use netpipe_spec::topology::{MappingBuilder, YamlOutputNode};
 use netpipe_spec::{
     BridgeOptions, IfName, MacArg, Mtu, OvsDatapath, VlanEdits, VlanProtocol, escape_and_truncate,
-    has_ovs_prefix,
+    name_starts_with_ovs,
 };
 
 /// Returns whether a Linux bridge needs an entry in the exported file.
@@ -79,7 +79,7 @@ pub(super) fn linux_bridge_to_yaml(
     add_bridge_ports_to_yaml(
         &mut entry,
         &nic_port_records,
-        list_plain_ports(ctx, name, linux_bridge, &nic_port_records)?,
+        list_unrecorded_unmarked_bridge_ports(ctx, name, linux_bridge, &nic_port_records)?,
     );
     Ok(entry)
 }
@@ -102,7 +102,7 @@ fn list_gateways_only_for_nat(ctx: &Context, name: &IfName) -> Result<Vec<IpNetw
     let recorded_addresses =
         record.and_then(|record| record.config).map_or_default(|config| config.addresses);
 
-    let networks = registry.shared_networks()?;
+    let networks = registry.cached_decodable_networks()?;
     let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
         networks.iter().map(|(_, spec)| spec),
         name,
@@ -113,7 +113,7 @@ fn list_gateways_only_for_nat(ctx: &Context, name: &IfName) -> Result<Vec<IpNetw
 
 /// Returns the ports that have neither netpipe's owner mark nor a record of their own, such as those of
 /// `bridge add --port`. Somebody else's port is left out while it is down, because `apply` would set it up.
-fn list_plain_ports<'f>(
+fn list_unrecorded_unmarked_bridge_ports<'f>(
     ctx: &Context,
     name: &IfName,
     linux_bridge: &'f LinuxBridge,
@@ -173,7 +173,7 @@ pub(super) fn ovs_bridge_to_yaml(
     let mut entry = MappingBuilder::new();
     entry.add_options(&BridgeOptions {
         // The `ovs` key is needed only if the bridge's name does not imply Open vSwitch.
-        ovs: !has_ovs_prefix(name),
+        ovs: !name_starts_with_ovs(name),
         datapath: state.bridge.has_userspace_datapath().then_some(OvsDatapath::Netdev),
         addresses: state.addresses.iter().map(|address| address.ip.into()).collect(),
         mtu: config.and_then(|config| config.mtu).map(Mtu),

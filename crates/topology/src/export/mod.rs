@@ -45,11 +45,11 @@ pub fn host_state_to_topology_yaml(
     let _snapshot = ctx.records.take_snapshot()?;
     let mut exporter = Exporter { ctx, topology_filter, exported_topologies: Vec::new() };
 
-    let networks = exporter.networks_section()?;
-    let bridges = exporter.bridges_section()?;
-    let mut vlans = exporter.vlans_section()?;
-    let tunnels = exporter.tunnels_section(&mut vlans)?;
-    let attachments = exporter.attachments_section()?;
+    let networks = exporter.build_networks_yaml_section()?;
+    let bridges = exporter.build_bridges_yaml_section()?;
+    let mut vlans = exporter.build_vlans_yaml_section()?;
+    let tunnels = exporter.build_tunnels_yaml_section(&mut vlans)?;
+    let attachments = exporter.build_attachments_yaml_section()?;
 
     let is_empty = [&networks, &bridges, &tunnels, &vlans, &attachments]
         .iter()
@@ -66,7 +66,7 @@ pub fn host_state_to_topology_yaml(
 
     // If all exported objects came from one topology, the file gets that name even without
     // `--name`.
-    let name = topology_filter.or_else(|| exporter.common_topology());
+    let name = topology_filter.or_else(|| exporter.topology_shared_by_exported_objects());
     file.add_optional("name", name);
 
     file.add_section("networks", networks);
@@ -80,7 +80,7 @@ pub fn host_state_to_topology_yaml(
 impl Exporter<'_> {
     /// Counts an object that belongs to `topology` as exported, if the filter admits it. Returns
     /// whether it did.
-    fn try_select_object(&mut self, topology: Option<&TopologyName>) -> bool {
+    fn track_for_export_if_filter_matches(&mut self, topology: Option<&TopologyName>) -> bool {
         let is_selected = self.topology_filter.is_none() || self.topology_filter == topology;
         if is_selected {
             self.exported_topologies.push(topology.cloned());
@@ -88,15 +88,15 @@ impl Exporter<'_> {
         is_selected
     }
 
-    fn common_topology(&self) -> Option<&TopologyName> {
+    fn topology_shared_by_exported_objects(&self) -> Option<&TopologyName> {
         let (first, others) = self.exported_topologies.split_first()?;
         if others.iter().all(|other| other == first) { first.as_ref() } else { None }
     }
 
-    fn networks_section(&mut self) -> Result<MappingBuilder> {
+    fn build_networks_yaml_section(&mut self) -> Result<MappingBuilder> {
         let mut section = MappingBuilder::new();
         for (name, record) in self.ctx.registry()?.network_records()? {
-            if !self.try_select_object(record.topology.as_ref()) {
+            if !self.track_for_export_if_filter_matches(record.topology.as_ref()) {
                 continue;
             }
             let mut network = MappingBuilder::new();
@@ -106,7 +106,7 @@ impl Exporter<'_> {
         Ok(section)
     }
 
-    fn bridges_section(&mut self) -> Result<MappingBuilder> {
+    fn build_bridges_yaml_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
         // The bridges are listed from the kernel below. Their records only add which topology each
@@ -127,7 +127,7 @@ impl Exporter<'_> {
             if !needs_bridge_entry(ctx, &name, &linux_bridge)? {
                 continue;
             }
-            if self.try_select_object(topology_by_bridge.get(&name)) {
+            if self.track_for_export_if_filter_matches(topology_by_bridge.get(&name)) {
                 let entry = linux_bridge_to_yaml(ctx, &name, &linux_bridge)?;
                 section.add_node(&name, entry.into());
             }
@@ -142,7 +142,7 @@ impl Exporter<'_> {
                 if !is_netpipe_bridge(&state.bridge) || !is_permanent {
                     continue;
                 }
-                if self.try_select_object(topology_by_bridge.get(&name)) {
+                if self.track_for_export_if_filter_matches(topology_by_bridge.get(&name)) {
                     section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &state)?.into());
                 }
             }
@@ -152,7 +152,7 @@ impl Exporter<'_> {
 
     /// Builds the `vlans` section from the recorded VLANs of bridge ports. Warns about VLANs that
     /// are left out because they have no record, or their port has left the bridge.
-    fn vlans_section(&mut self) -> Result<MappingBuilder> {
+    fn build_vlans_yaml_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
         let records = ctx
@@ -192,7 +192,7 @@ impl Exporter<'_> {
                 ));
                 continue;
             }
-            if self.try_select_object(port_vlans.topology.as_ref()) {
+            if self.track_for_export_if_filter_matches(port_vlans.topology.as_ref()) {
                 section.add_node(
                     &port_vlans.port,
                     port_vlans_to_yaml(&record.name, &port_vlans.edits),
@@ -204,11 +204,14 @@ impl Exporter<'_> {
 
     /// Builds the `tunnels` section. VLAN settings that a tunnel's `trunk` key cannot express are
     /// added to `vlans_section` instead.
-    fn tunnels_section(&mut self, vlans_section: &mut MappingBuilder) -> Result<MappingBuilder> {
+    fn build_tunnels_yaml_section(
+        &mut self,
+        vlans_section: &mut MappingBuilder,
+    ) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
         let unrecorded_ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
-        let records = ctx.registry()?.tunnel_record_results()?;
+        let records = ctx.registry()?.list_tunnels_with_decode_errors()?;
 
         for result in records.into_iter().chain(unrecorded_ovs_tunnels) {
             let record = match result {
@@ -219,7 +222,7 @@ impl Exporter<'_> {
                     continue;
                 }
             };
-            if !self.try_select_object(record.topology.as_ref()) {
+            if !self.track_for_export_if_filter_matches(record.topology.as_ref()) {
                 continue;
             }
 
@@ -232,7 +235,7 @@ impl Exporter<'_> {
         Ok(section)
     }
 
-    fn attachments_section(&mut self) -> Result<MappingBuilder> {
+    fn build_attachments_yaml_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;
         let attachments = registry.attachments()?;
@@ -249,7 +252,7 @@ impl Exporter<'_> {
             if record.detaching || is_engine_link {
                 continue;
             }
-            if !self.try_select_object(record.topology.as_ref()) {
+            if !self.track_for_export_if_filter_matches(record.topology.as_ref()) {
                 continue;
             }
 

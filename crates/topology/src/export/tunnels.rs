@@ -13,9 +13,10 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     let encap = &record.encap;
     // A mesh has one link per remote host, and exports all of those hosts as `remote`. Any other
     // tunnel exports its further hosts as `peer`, below.
-    let links = record.per_link_records().into_iter();
+    let links = record.split_into_record_per_link().into_iter();
     // A file must name a remote host, so a tunnel that waits names the absent ones.
-    let awaited = record.absent_hosts().filter(|_| record.is_waiting());
+    let awaited =
+        record.peer_hosts_marked_absent().filter(|_| record.is_waiting_for_absent_hosts());
     let remotes =
         links.filter_map(|link| link.encap.remote).chain(awaited.map(|host| host.address));
     let has_default_port = encap.port == encap.kind.default_udp_port();
@@ -52,7 +53,7 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         addresses: record.addresses.iter().copied().map(Into::into).collect(),
         routes: record.routes.clone(),
     });
-    if !record.is_mesh() {
+    if !record.has_bridge_port_per_remote_host() {
         out.add_values("peer", &record.peers);
     }
     out

@@ -8,10 +8,10 @@ use clap::{Args as _, FromArgMatches as _};
 
 use super::conflicts::HookAttachRequest;
 use super::project::{LockedProjectHooks, group_container_names_by_service};
-use super::runs::does_run_supersede;
+use super::runs::does_sidecar_run_override_earlier;
 use crate::apply::repairs;
 use netpipe_attach::attach::compare::find_matching_attachment;
-use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, ChangeMode};
+use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, AttachmentChangeMode};
 use netpipe_attach::detach::{self, InterfaceSelector};
 use netpipe_attach::{publish, record_update};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -70,16 +70,16 @@ impl LockedProjectHooks {
         let ctx = &self.ctx.clone();
         let request = self.build_request(hook, &resolved_target.target)?;
         let hook_attach_request =
-            HookAttachRequest::new(request, &ctx.registry()?.readable_networks()?);
+            HookAttachRequest::new(request, &ctx.registry()?.list_decodable_networks()?);
         let records = restore_links_of_recreated_container(ctx, resolved_target)?;
 
-        let link = self.choose_link(position, &hook_attach_request, &records);
+        let link = self.choose_existing_link_for_hook(position, &hook_attach_request, &records);
         let reused_record = match link {
             HookLink::New => None,
             HookLink::Shared(record) | HookLink::Replaced(record) => Some(record),
         };
         // Clear other outdated links out of the way first, sparing the one that the hook reuses.
-        self.remove_outdated_conflicts(position, &hook_attach_request, reused_record)?;
+        self.free_resources_of_outdated_attachments(position, &hook_attach_request, reused_record)?;
         if !matches!(link, HookLink::Shared(_)) {
             for record in records.iter().filter(|record| Some(*record) != reused_record) {
                 if self.is_link_of_expired_hook(record) {
@@ -90,10 +90,15 @@ impl LockedProjectHooks {
 
         let request = &hook_attach_request.request;
         let mut outcome = match link {
-            HookLink::Replaced(record) => {
-                self.overwrite_link(position, hook, &hook_attach_request, record)?
+            HookLink::Replaced(record) => self.overwrite_link_with_new_hook_settings(
+                position,
+                hook,
+                &hook_attach_request,
+                record,
+            )?,
+            _ if hook.exact => {
+                attach::change_attachment(ctx, request, AttachmentChangeMode::Exact, None)?
             }
-            _ if hook.exact => attach::change_attachment(ctx, request, ChangeMode::Exact, None)?,
             _ => attach::attach_target(ctx, request, None)?,
         };
 
@@ -104,7 +109,7 @@ impl LockedProjectHooks {
 
     /// Gives the link in `record` the request's settings in place of those of earlier hooks, and
     /// expires these.
-    fn overwrite_link(
+    fn overwrite_link_with_new_hook_settings(
         &mut self,
         position: usize,
         hook: &AttachHook,
@@ -126,14 +131,15 @@ impl LockedProjectHooks {
         let mut request = if hook.exact || has_only_hook_settings {
             hook_attach_request.request.clone()
         } else {
-            self.keep_settings_of_others(hook_attach_request, record, &replaced)?
+            self.merge_settings_not_set_by_hooks(hook_attach_request, record, &replaced)?
         };
         request.ifname = Some(record.owner.ifname.clone());
         for extending_hook in &extending_hooks {
             copy_security_options(&mut request, parse_hook_args(extending_hook)?.options);
         }
 
-        let outcome = attach::change_attachment(&self.ctx, &request, ChangeMode::Exact, None)?;
+        let outcome =
+            attach::change_attachment(&self.ctx, &request, AttachmentChangeMode::Exact, None)?;
         self.expire_overwritten_hooks(position, &record.owner, &extending_hooks);
         Ok(outcome)
     }
@@ -186,7 +192,7 @@ impl LockedProjectHooks {
         // If the link is not yet in the current hook's `links`, the first other hook is the one
         // that the current hook replaces. That one may already have expired, when the service's
         // first replica was handled. So drop it before the expired hooks are filtered out.
-        if current_hook.find_requested_link(&record.owner).is_none() {
+        if current_hook.find_interface_requested_by_hook(&record.owner).is_none() {
             other_hooks.next();
         }
         other_hooks
@@ -215,12 +221,12 @@ impl LockedProjectHooks {
         let registry = self.ctx.registry()?;
         let hook_attach_request = HookAttachRequest::new(
             self.build_request(attach, target)?,
-            &registry.readable_networks()?,
+            &registry.list_decodable_networks()?,
         );
         let records = registry.attachments_of_target(target)?;
 
         // Only a link that the hook would overwrite on a running container is a candidate.
-        let link = self.choose_link(position, &hook_attach_request, &records);
+        let link = self.choose_existing_link_for_hook(position, &hook_attach_request, &records);
         let HookLink::Replaced(record) = link else {
             return Ok(());
         };
@@ -258,7 +264,8 @@ impl LockedProjectHooks {
         let mut current_hooks =
             self.list_other_current_hooks(position).chain([&self.record.hooks[position]]);
         self.owns_attachment(record)
-            && current_hooks.all(|hook| hook.find_requested_link(&record.owner).is_none())
+            && current_hooks
+                .all(|hook| hook.find_interface_requested_by_hook(&record.owner).is_none())
     }
 
     /// Returns whether only expired hooks have asked for this link of the project.
@@ -272,7 +279,7 @@ impl LockedProjectHooks {
 
     /// Chooses among the target's `records`: the link that the hook has already, a link that fits it,
     /// or one to take over.
-    fn choose_link<'r>(
+    fn choose_existing_link_for_hook<'r>(
         &self,
         position: usize,
         hook_attach_request: &HookAttachRequest,
@@ -283,7 +290,7 @@ impl LockedProjectHooks {
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
 
-        if let Some(link) = self.find_claimed_link(position, records, fitting_record) {
+        if let Some(link) = self.find_link_of_repeated_hook(position, records, fitting_record) {
             return link;
         }
         // The fitting link is still wanted, by another hook or by someone outside the project, so
@@ -303,7 +310,7 @@ impl LockedProjectHooks {
     /// Returns `None` if it has none of them.
     ///
     /// `fitting_record` is the attachment that does not conflict with the request, if any.
-    fn find_claimed_link<'r>(
+    fn find_link_of_repeated_hook<'r>(
         &self,
         position: usize,
         records: &'r [AttachmentRecord],
@@ -311,7 +318,7 @@ impl LockedProjectHooks {
     ) -> Option<HookLink<'r>> {
         let hook = &self.record.hooks[position];
         for record in records.iter().filter(|record| self.owns_attachment(record)) {
-            let Some(claim) = hook.find_requested_link(&record.owner) else {
+            let Some(claim) = hook.find_interface_requested_by_hook(&record.owner) else {
                 continue;
             };
 
@@ -320,7 +327,7 @@ impl LockedProjectHooks {
             // fits the request, is overwritten instead. That is skipped if another hook is up to
             // date on the link.
             let is_intact = !claim.stale && fitting_record == Some(record);
-            if is_intact || self.has_fresh_claim_of_other_hook(position, record) {
+            if is_intact || self.is_other_hook_applied_to_attachment(position, record) {
                 return Some(HookLink::Shared(record));
             }
             return Some(HookLink::Replaced(record));
@@ -330,9 +337,13 @@ impl LockedProjectHooks {
 
     /// Returns whether another current hook has been applied to the attachment, and need not be
     /// applied to it again.
-    fn has_fresh_claim_of_other_hook(&self, position: usize, record: &AttachmentRecord) -> bool {
+    fn is_other_hook_applied_to_attachment(
+        &self,
+        position: usize,
+        record: &AttachmentRecord,
+    ) -> bool {
         self.list_other_current_hooks(position)
-            .filter_map(|other_hook| other_hook.find_requested_link(&record.owner))
+            .filter_map(|other_hook| other_hook.find_interface_requested_by_hook(&record.owner))
             .any(|claim| !claim.stale)
     }
 
@@ -361,7 +372,7 @@ impl LockedProjectHooks {
         };
         // A link that blocks the request may be taken over if it is outdated, or has no owner.
         let blocking = records.iter().filter(|record| {
-            hook_attach_request.is_blocked_by(record)
+            hook_attach_request.conflicts_with_existing_attachment(record)
                 && (self.is_attachment_outdated(position, record)
                     || self.may_adopt_attachment(record))
         });
@@ -387,7 +398,7 @@ impl LockedProjectHooks {
 
     /// Frees the addresses, names and ports that the request needs from outdated attachments, so
     /// that two services can swap addresses or ports.
-    fn remove_outdated_conflicts(
+    fn free_resources_of_outdated_attachments(
         &mut self,
         position: usize,
         hook_attach_request: &HookAttachRequest,
@@ -403,7 +414,7 @@ impl LockedProjectHooks {
             // If an outdated link merely publishes a port that the request needs, the link stays
             // and loses that port.
             let kept_ports = hook_attach_request.list_nonconflicting_ports(&record);
-            if hook_attach_request.is_blocked_by(&record) {
+            if hook_attach_request.conflicts_with_existing_attachment(&record) {
                 self.detach_conflicting_link(position, &record)?;
             } else if kept_ports != record.publish {
                 publish::replace_published_ports(&self.ctx, &record, kept_ports)?;
@@ -438,7 +449,12 @@ impl LockedProjectHooks {
         let current_run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
             let is_replaced = hook.as_attach().is_some_and(|other| !kept.contains(other))
-                && (hook.expired || does_run_supersede(&current_run, &hook.run, &self.containers));
+                && (hook.expired
+                    || does_sidecar_run_override_earlier(
+                        &current_run,
+                        &hook.run,
+                        &self.containers,
+                    ));
             if is_replaced && hook.has_link(owner) {
                 hook.links.retain(|link| !link.matches_attachment(owner));
                 hook.expired = true;

@@ -48,7 +48,7 @@ impl HookAttachRequest {
         let request = &self.request;
         match record.kind {
             LinkKind::Dummy => false,
-            LinkKind::Veth => request.format_link_arg() == record.link_label(),
+            LinkKind::Veth => request.format_link_arg() == record.link_name_for_display(),
             LinkKind::Routed => self.network == record.network,
             _ => {
                 let is_on_same_link =
@@ -90,7 +90,7 @@ impl HookAttachRequest {
 
     /// Returns whether the request's link cannot coexist with this attachment, which may belong to
     /// any target.
-    pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
+    pub fn conflicts_with_existing_attachment(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         let existing_addresses = record.static_and_leased_addresses();
         let is_address_taken = request
@@ -140,7 +140,7 @@ impl HookAttachRequest {
     pub fn list_nonconflicting_ports(&self, record: &AttachmentRecord) -> Vec<PortMapping> {
         let service = self.request.services.first();
         let shares_ports = service.is_some()
-            && service == record.published_ports_service()
+            && service == record.service_owning_published_ports()
             && self.network == record.network;
 
         let mut kept = record.publish.clone();
@@ -212,7 +212,7 @@ mod tests {
             ("db", "br0 10.0.0.6/24 --mac 02:00:00:00:00:01", true),
         ] {
             assert_eq!(
-                sample_request(target, line).is_blocked_by(&record),
+                sample_request(target, line).conflicts_with_existing_attachment(&record),
                 is_blocked,
                 "{target} {line}"
             );
@@ -240,7 +240,7 @@ mod tests {
                 "addresses": [], "card": {"mode": mode, "parent": "eth0"},
             }));
             assert_eq!(
-                sample_request("db", line).is_blocked_by(&record.unwrap()),
+                sample_request("db", line).conflicts_with_existing_attachment(&record.unwrap()),
                 is_blocked,
                 "{kind} {mode}: {line}"
             );

@@ -32,7 +32,7 @@ pub(super) struct HookTargets {
 }
 
 impl HookTargets {
-    fn all_of(replicas: &[&ProjectContainer]) -> Self {
+    fn from_all_replicas(replicas: &[&ProjectContainer]) -> Self {
         Self {
             selected: replicas.iter().map(|container| container_target(container)).collect(),
             rejections: Vec::new(),
@@ -92,13 +92,13 @@ impl LockedProjectHooks {
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
-        let Some(exclusive) = self.find_exclusive_resource(position)? else {
-            return Ok(HookTargets::all_of(&replicas));
+        let Some(exclusive) = self.find_single_container_hook_setting(position)? else {
+            return Ok(HookTargets::from_all_replicas(&replicas));
         };
         // No replica can be chosen if the service has none, or only stopped one-off containers.
         let Some(chosen_replica) = choose_replica_for_exclusive_hook(&replicas, &exclusive.holders)
         else {
-            return Ok(HookTargets::all_of(&replicas));
+            return Ok(HookTargets::from_all_replicas(&replicas));
         };
         let setting = exclusive.description;
 
@@ -126,7 +126,10 @@ impl LockedProjectHooks {
     /// The setting may come from an earlier hook for the same link. Both hooks must then go to the
     /// same container, or the other replicas would get a link without the first hook's access lists
     /// and port security.
-    fn find_exclusive_resource(&self, position: usize) -> Result<Option<ExclusiveResource>> {
+    fn find_single_container_hook_setting(
+        &self,
+        position: usize,
+    ) -> Result<Option<ExclusiveResource>> {
         let current_hook = &self.record.hooks[position];
         let Some(current_args) = current_hook.as_attach().map(parse_hook_args).transpose()? else {
             return Ok(None);
@@ -135,7 +138,7 @@ impl LockedProjectHooks {
         // Look through the current hook and the earlier ones for the same target. The first that is
         // for the same link and has such a setting decides.
         for (index, sibling) in self.record.hooks.iter().enumerate() {
-            if !self.is_earlier_sibling(index, position) {
+            if !self.is_same_or_earlier_hook_for_target(index, position) {
                 continue;
             }
             let Some(attach_hook) = sibling.as_attach() else {
@@ -155,7 +158,7 @@ impl LockedProjectHooks {
 
     /// Returns whether the hook at `index` is unexpired, and is either the hook at `position` or an
     /// earlier hook for the same target.
-    fn is_earlier_sibling(&self, index: usize, position: usize) -> bool {
+    fn is_same_or_earlier_hook_for_target(&self, index: usize, position: usize) -> bool {
         let hook = &self.record.hooks[index];
         let current_hook = &self.record.hooks[position];
 
@@ -193,7 +196,11 @@ impl LockedProjectHooks {
     }
 
     /// Lets the running containers among `targets` that are new to the hook share one probe.
-    pub fn expect_probes(&self, position: usize, targets: &[Target]) -> attach::SharedProbes {
+    pub fn set_up_shared_address_probes(
+        &self,
+        position: usize,
+        targets: &[Target],
+    ) -> attach::SharedAddressProbeGuard {
         let mut requests = Vec::new();
         if let Some(hook) = self.record.hooks[position].as_attach() {
             for target in targets {
@@ -205,7 +212,7 @@ impl LockedProjectHooks {
                 }
             }
         }
-        attach::SharedProbes::expect(&self.ctx, &requests)
+        attach::SharedAddressProbeGuard::expect(&self.ctx, &requests)
     }
 
     /// Applies a hook to one target. Returns `None` if there is nothing to apply it to, as for a
@@ -316,9 +323,9 @@ impl LockedProjectHooks {
         // veth pairs to other targets (`peer`).
         let is_declared = |record: &AttachmentRecord| {
             !self.owns_attachment(record)
-                || self
-                    .list_other_current_hooks(position)
-                    .any(|other_hook| other_hook.find_requested_link(&record.owner).is_some())
+                || self.list_other_current_hooks(position).any(|other_hook| {
+                    other_hook.find_interface_requested_by_hook(&record.owner).is_some()
+                })
         };
         let mut interfaces = self.ctx.list_target_interfaces(target)?;
         interfaces.retain(|record| is_declared(record) || record.peer.is_some());

@@ -126,7 +126,7 @@ impl LockedProjectHooks {
         // A network can go only if all of its members, the attachments in it, are outdated too.
         // `None` means that one of them is not.
         if let HookHostObjectId::Network(name) = &object_id {
-            let Some(members) = self.list_outdated_members(position, name)? else {
+            let Some(members) = self.list_attachments_of_outdated_hooks(position, name)? else {
                 return Ok(None);
             };
             for member in members {
@@ -179,7 +179,7 @@ impl HostObjectReplacedByHook {
         name: &NetworkName,
         spec: &NetworkSpec,
     ) -> Result<Option<Self>> {
-        let (_revision, networks) = registry.networks_with_revision()?;
+        let (_revision, networks) = registry.list_networks_with_store_revision()?;
         for (old_name, record) in networks {
             // Skip a network that stores a limit. A tenant's limit is deleted with its last
             // network, and no hook would restore it.
@@ -248,7 +248,8 @@ impl HostObjectReplacedByHook {
                     confirm_seconds: None,
                     check_firewall: false,
                 };
-                port::add(&ctx.for_origin(RequestOrigin::Netpipe), &request).map(drop)
+                port::add(&ctx.clone_with_request_origin(RequestOrigin::Netpipe), &request)
+                    .map(drop)
             }
             Self::Route(old) => {
                 let request = direct_route::DirectRouteRequest {

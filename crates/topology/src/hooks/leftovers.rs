@@ -7,18 +7,18 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook};
 
-pub fn forget_removed_leftovers(ctx: &Context) -> Result<()> {
+pub fn forget_hooks_whose_objects_are_gone(ctx: &Context) -> Result<()> {
     if !ctx.records.store_exists() {
         return Ok(());
     }
 
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
-        if !record.hooks.iter().any(RecordedHook::may_be_left_over) {
+        if !record.hooks.iter().any(RecordedHook::is_unconfirmed_by_later_run) {
             continue;
         }
         let mut project = LockedProjectHooks::lock_and_load(ctx, &record.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
-            if !hook.may_be_left_over() || !project.is_undone(&hook)? {
+            if !hook.is_unconfirmed_by_later_run() || !project.is_hook_effect_gone(&hook)? {
                 project.record.hooks.push(hook);
             }
         }
@@ -29,7 +29,7 @@ pub fn forget_removed_leftovers(ctx: &Context) -> Result<()> {
 
 impl LockedProjectHooks {
     /// Returns whether the hook had an effect, and nothing is left of it.
-    pub fn is_undone(&self, hook: &RecordedHook) -> Result<bool> {
+    pub fn is_hook_effect_gone(&self, hook: &RecordedHook) -> Result<bool> {
         if let Some(subject) = hook.objects().get(..1) {
             return Ok(filter_existing_on_host(&self.ctx, subject)?.is_empty());
         }

@@ -21,12 +21,12 @@ mod sync;
 mod updater;
 
 pub use containers::ComposeHookOutcome;
-pub use leftovers::forget_removed_leftovers;
+pub use leftovers::forget_hooks_whose_objects_are_gone;
 pub use object_set::HostObjectRequest;
 pub use objects::{
-    exempt_objects_from_hook_cleanup, keep_peers_and_vlans_of_hooks, lock_if_recorded,
+    exempt_objects_from_hook_cleanup, keep_peers_and_vlans_of_hooks, lock_hook_objects_if_recorded,
 };
-pub use sidecar::{OwnComposeSidecarContext, RunEnding};
+pub use sidecar::{OwnComposeSidecarContext, SidecarRunCompleteness};
 pub use sync::{
     SyncReport, apply_hooks_of_all_compose_projects, clean_up_removed_projects,
     reconcile_compose_project_hooks,

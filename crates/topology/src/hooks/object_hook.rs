@@ -6,7 +6,9 @@
 use super::attach_hook::detach_if_recorded;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::{HostObjectRequest, intersect_objects, subtract_objects};
-use super::objects::{filter_existing_on_host, list_objects_of_hooks, list_parts};
+use super::objects::{
+    filter_existing_on_host, list_objects_of_hooks, select_peers_vlans_ports_and_routes,
+};
 use super::project::LockedProjectHooks;
 use crate::apply::ExactObjectRequest;
 use netpipe_base::{ErrorKind, Result};
@@ -34,7 +36,8 @@ impl LockedProjectHooks {
         let tracked_by_others =
             Vec::from_iter(other_projects.into_iter().flat_map(|record| record.objects));
 
-        let existing_parts = filter_existing_on_host(&self.ctx, &list_parts(objects))?;
+        let existing_parts =
+            filter_existing_on_host(&self.ctx, &select_peers_vlans_ports_and_routes(objects))?;
         let added_by_commands = subtract_objects(&existing_parts, &tracked_by_others);
         let to_track = subtract_objects(objects, &added_by_commands);
 
@@ -52,7 +55,7 @@ impl LockedProjectHooks {
         // Add a port without the project as its owner, because each edit of the bridge would
         // otherwise prune the port.
         if matches!(request, HostObjectRequest::Part(HookHostObjectId::Port { .. })) {
-            return command(&self.ctx.for_origin(RequestOrigin::Netpipe));
+            return command(&self.ctx.clone_with_request_origin(RequestOrigin::Netpipe));
         }
         command(&self.ctx)
     }
@@ -104,11 +107,11 @@ impl LockedProjectHooks {
                 if let Some(current) = self.ctx.registry()?.network(&name)?
                     && had_several_hooks
                 {
-                    for guard in current.list_guards() {
+                    for guard in current.list_security_guards_that_are_set() {
                         if !network_request.spec.has_guard(guard)
                             && !network_request.removed_guards.contains(&guard)
                         {
-                            network_request.spec.copy_guard(guard, &current);
+                            network_request.spec.copy_guard_option_from_other_spec(guard, &current);
                         }
                     }
                 }
@@ -148,7 +151,7 @@ impl LockedProjectHooks {
         };
         let project = self.ctx.origin.guard_setter();
         let is_own = |guard: &Guard| record.guard_setters.get(*guard) == Some(&project);
-        Ok(record.spec.list_guards().filter(is_own).collect())
+        Ok(record.spec.list_security_guards_that_are_set().filter(is_own).collect())
     }
 
     /// Removes `guards` from a network, except those that a hook on this host still names.
@@ -162,7 +165,7 @@ impl LockedProjectHooks {
         }
 
         // An exit belongs to the whole tenant.
-        let networks = self.ctx.registry()?.readable_networks()?;
+        let networks = self.ctx.registry()?.list_decodable_networks()?;
         let tenant = self.ctx.registry()?.network(name)?.and_then(|spec| spec.tenant);
         if networks.iter().any(|(other, spec)| other != name && spec.tenant == tenant) {
             guards.retain(|guard| *guard != Guard::Exit);
@@ -197,13 +200,13 @@ impl LockedProjectHooks {
         let no_longer_named =
             subtract_objects(replaced_objects, &list_objects_of_hooks(&self.record.hooks));
         let tracked = intersect_objects(&no_longer_named, &self.record.objects);
-        let mut dropped = self.filter_unshared(&tracked)?;
+        let mut dropped = self.exclude_objects_of_other_projects(&tracked)?;
 
-        let spec = hosts::resolve_named_addresses(&self.ctx, named)?;
+        let spec = hosts::update_request_to_current_host_ips(&self.ctx, named)?;
         let current = self.ctx.registry()?.tunnel(&spec.name)?;
         for object in &mut dropped {
             if let (HookHostObjectId::Peer { address, .. }, Some(record)) = (object, &current) {
-                let peer = hosts::find_named_peer(&self.ctx, record, *address)?;
+                let peer = hosts::resolve_peer_ip_from_tunnel_history(&self.ctx, record, *address)?;
                 *address = peer.host.map_or(*address, |host| host.address);
             }
         }
@@ -235,7 +238,7 @@ impl LockedProjectHooks {
         };
 
         // Detaching can help only if the network has members, and all of them are outdated.
-        let members = self.list_outdated_members(position, name)?;
+        let members = self.list_attachments_of_outdated_hooks(position, name)?;
         let Some(members) = members.filter(|members| !members.is_empty()) else {
             return Err(conflict);
         };
@@ -251,7 +254,7 @@ impl LockedProjectHooks {
 
     /// Returns the network's attachments that come from outdated hooks. Returns `None` if any other
     /// attachment has an address in the network.
-    pub fn list_outdated_members(
+    pub fn list_attachments_of_outdated_hooks(
         &self,
         position: usize,
         name: &NetworkName,
@@ -338,7 +341,7 @@ fn names_guard(hook: &RecordedHook, guard: Guard) -> bool {
     let HookCommand::Host { args, .. } = &hook.request else {
         return false;
     };
-    let option = guard.removal_option().replace("--no-", "--");
+    let option = guard.cli_option_that_removes_guard().replace("--no-", "--");
     args.iter().any(|arg| arg.split('=').next() == Some(option.as_str()))
 }
 
@@ -359,7 +362,7 @@ fn with_existing_peers_and_vlans(
             extended.peers.push(address);
         }
     }
-    let awaited = record.absent_hosts().filter(|host| is_kept(host.address));
+    let awaited = record.peer_hosts_marked_absent().filter(|host| is_kept(host.address));
     extended.hosts.extend(awaited.cloned());
 
     let mut tagged = record.vlans.added.tagged.without(&spec.vlans.added.all_vlans());

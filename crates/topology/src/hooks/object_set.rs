@@ -114,12 +114,12 @@ pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],
 ) -> Vec<HookHostObjectId> {
-    objects.iter().filter_map(|object| remainder_of_object(object, removed)).collect()
+    objects.iter().filter_map(|object| object_minus_removed_parts(object, removed)).collect()
 }
 
 /// Returns what remains of `object` without `removed`. A set of VLANs may remain in part, while any
 /// other object remains whole or not at all.
-fn remainder_of_object(
+fn object_minus_removed_parts(
     object: &HookHostObjectId,
     removed: &[HookHostObjectId],
 ) -> Option<HookHostObjectId> {

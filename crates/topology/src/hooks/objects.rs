@@ -21,7 +21,7 @@ use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
-use netpipe_host::tunnel::hosts::find_named_peer;
+use netpipe_host::tunnel::hosts::resolve_peer_ip_from_tunnel_history;
 use netpipe_host::{direct_route, vlan};
 use netpipe_registry::compose_hooks::{HookHostObjectId, ProjectHooksRecord, RecordedHook};
 use netpipe_registry::tunnel::TunnelRecord;
@@ -37,7 +37,10 @@ pub(super) fn acquire_hook_objects_file_lock(ctx: &Context) -> Result<FileLock> 
 
 /// Keeps hooks and other commands from changing an existing bridge or tunnel while a command merges
 /// its options over the record. A hook already holds this lock.
-pub fn lock_if_recorded(ctx: &Context, object: HookHostObjectId) -> Result<Option<FileLock>> {
+pub fn lock_hook_objects_if_recorded(
+    ctx: &Context,
+    object: HookHostObjectId,
+) -> Result<Option<FileLock>> {
     // The command itself reports an unreadable record.
     let recorded = filter_existing_on_host(ctx, &[object]).unwrap_or_default();
     if recorded.is_empty() {
@@ -58,7 +61,9 @@ pub(super) fn list_objects_of_hooks<'h>(
         .collect()
 }
 
-pub(super) fn list_parts(objects: &[HookHostObjectId]) -> Vec<HookHostObjectId> {
+pub(super) fn select_peers_vlans_ports_and_routes(
+    objects: &[HookHostObjectId],
+) -> Vec<HookHostObjectId> {
     objects.iter().filter(|object| to_network_bridge_or_tunnel(object).is_none()).cloned().collect()
 }
 
@@ -83,7 +88,8 @@ pub(super) fn filter_existing_on_host(
                 .any(|route| route.subnet == *subnet),
             HookHostObjectId::Tunnel(name) => registry.tunnel(name)?.is_some(),
             HookHostObjectId::Peer { tunnel, address } => match registry.tunnel(tunnel)? {
-                Some(record) => find_named_peer(ctx, &record, *address)?.is_in(&record),
+                Some(record) => resolve_peer_ip_from_tunnel_history(ctx, &record, *address)?
+                    .is_peer_of_tunnel(&record),
                 None => false,
             },
             HookHostObjectId::Network(name) => registry.network(name)?.is_some(),
@@ -131,7 +137,7 @@ pub fn exempt_objects_from_hook_cleanup(
     ctx: &Context,
     requested: &[HookHostObjectId],
 ) -> Result<()> {
-    let parts = list_parts(requested);
+    let parts = select_peers_vlans_ports_and_routes(requested);
     if parts.is_empty() {
         return Ok(());
     }
@@ -166,9 +172,9 @@ pub fn keep_peers_and_vlans_of_hooks(
         for object in list_objects_of_hooks(&record.hooks) {
             match object {
                 HookHostObjectId::Peer { tunnel: name, address } if name == tunnel.name => {
-                    let peer = find_named_peer(ctx, tunnel, address)?;
+                    let peer = resolve_peer_ip_from_tunnel_history(ctx, tunnel, address)?;
                     match peer.peer() {
-                        _ if !peer.is_in(tunnel) => {}
+                        _ if !peer.is_peer_of_tunnel(tunnel) => {}
                         Some(address) if spec.remotes().all(|ip| ip != address) => {
                             spec.peers.push(address);
                             warn_of(format!("the peer {address}"));
@@ -202,7 +208,10 @@ impl LockedProjectHooks {
         Ok(records)
     }
 
-    pub fn filter_unshared(&self, objects: &[HookHostObjectId]) -> Result<Vec<HookHostObjectId>> {
+    pub fn exclude_objects_of_other_projects(
+        &self,
+        objects: &[HookHostObjectId],
+    ) -> Result<Vec<HookHostObjectId>> {
         let others = self.list_other_projects()?;
         Ok(subtract_objects(
             objects,
@@ -224,7 +233,7 @@ impl LockedProjectHooks {
             // A peer, port, route or set of VLANs must be among this project's recorded objects,
             // and be named by no other project's hooks.
             None => Ok(self.record.objects.contains(object)
-                && !self.filter_unshared(from_ref(object))?.is_empty()),
+                && !self.exclude_objects_of_other_projects(from_ref(object))?.is_empty()),
         }
     }
 
@@ -268,10 +277,10 @@ impl LockedProjectHooks {
 
         // Remove the part only if it still exists and no other project's hooks name it. A set of
         // VLANs may shrink, but the filters yield at most one object.
-        let unshared = self.filter_unshared(from_ref(object))?;
+        let unshared = self.exclude_objects_of_other_projects(from_ref(object))?;
         match filter_existing_on_host(ctx, &unshared)?.pop() {
             Some(HookHostObjectId::Peer { tunnel, address }) => self.remove_peer(&tunnel, address),
-            Some(part) => remove_part(ctx, part),
+            Some(part) => remove_route_port_or_vlans_if_safe(ctx, part),
             None => Ok(false),
         }
     }
@@ -282,7 +291,7 @@ impl LockedProjectHooks {
         let Some(record) = ctx.registry()?.tunnel(name)? else {
             return Ok(false);
         };
-        let peer = find_named_peer(ctx, &record, named)?;
+        let peer = resolve_peer_ip_from_tunnel_history(ctx, &record, named)?;
         let address = peer.host.as_ref().map_or(named, |host| host.address);
 
         // A hook may name the same host by another of its addresses.
@@ -291,7 +300,7 @@ impl LockedProjectHooks {
         for object in list_objects_of_hooks(projects.flat_map(|project| &project.hooks)) {
             if let HookHostObjectId::Peer { tunnel, address } = object
                 && (tunnel == *name && address != named && peer.host.is_some())
-                && find_named_peer(ctx, &record, address)?.host == peer.host
+                && resolve_peer_ip_from_tunnel_history(ctx, &record, address)?.host == peer.host
             {
                 return Ok(false);
             }
@@ -300,7 +309,10 @@ impl LockedProjectHooks {
         // The tunnel keeps its last remote host, and the host that has an absent one's address.
         let is_needed = match peer.peer() {
             Some(_) => record.encap.remote == Some(address) && record.peers.is_empty(),
-            None => record.has_remote(address) || (record.is_waiting() && record.hosts.len() == 1),
+            None => {
+                record.has_remote(address)
+                    || (record.is_waiting_for_absent_hosts() && record.hosts.len() == 1)
+            }
         };
         if is_needed || is_tunnel_used_by_engine(ctx, name)? {
             return Ok(false);
@@ -331,7 +343,7 @@ impl LockedProjectHooks {
 }
 
 /// Removes a route, port or set of VLANs, if that is safe. Returns whether it did.
-fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
+fn remove_route_port_or_vlans_if_safe(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
     match part {
         HookHostObjectId::DirectRoute(subnet) => {
             direct_route::delete_route_to_host_subnet(ctx, subnet)
@@ -343,7 +355,7 @@ fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
             if is_tunnel_used_by_engine(ctx, &port)? {
                 return Ok(false);
             }
-            remove_port_vlans(ctx, &bridge, &port, &ids)?;
+            remove_vlans_from_bridge_port(ctx, &bridge, &port, &ids)?;
             Ok(true)
         }
         _ => Ok(false),
@@ -365,7 +377,12 @@ fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
 ///
 /// If the port loses its PVID, the VLAN for its untagged frames, and is still an untagged member of
 /// the default VLAN, then the default VLAN becomes its PVID again.
-fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
+fn remove_vlans_from_bridge_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    ids: &VlanSet,
+) -> Result<()> {
     let mut edits: VlanEdits = vlan::read_recorded_edits_of_port(ctx, bridge, port)?;
     let loses_pvid = edits.added.pvid.is_some_and(|id| ids.contains(id));
     edits.added.remove(ids);

@@ -6,7 +6,7 @@ use std::mem::take;
 
 use super::conflicts::HookAttachRequest;
 use super::project::LockedProjectHooks;
-use netpipe_attach::attach::decision::AttachmentFacts;
+use netpipe_attach::attach::decision::AttachDecisionInputs;
 use netpipe_attach::attach::named_options::keep_unnamed_options;
 use netpipe_attach::record_update;
 use netpipe_base::{Error, Result, command};
@@ -17,15 +17,15 @@ use netpipe_spec::{AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest
 impl LockedProjectHooks {
     /// Returns the request with those options and addresses of `record` that it omits, and that
     /// the `replaced` hooks have not set.
-    pub fn keep_settings_of_others(
+    pub fn merge_settings_not_set_by_hooks(
         &self,
         hook_attach_request: &HookAttachRequest,
         record: &AttachmentRecord,
         replaced: &[AttachLinkArgs],
     ) -> Result<AttachRequest> {
         let mut request = hook_attach_request.request.clone();
-        let networks = self.ctx.registry()?.readable_networks()?;
-        let facts = AttachmentFacts::read(&self.ctx, &request, record, &networks);
+        let networks = self.ctx.registry()?.list_decodable_networks()?;
+        let facts = AttachDecisionInputs::read(&self.ctx, &request, record, &networks);
         let mut kept = keep_unnamed_options(&request, record, &facts);
         if !request.no_service {
             kept.config.services = record.service_names();
@@ -73,9 +73,9 @@ impl LockedProjectHooks {
 
         // Each of these options, like a lease, brings values for the others, and perhaps a route.
         let replaced_addresses = || replaced.iter().flat_map(|args| &args.addresses);
-        let names_gateway = replaced.iter().any(|args| names_default_route(&args.options))
-            || names_default_route(&request.config)
-            || replaced_addresses().chain(&request.addresses).any(brings_gateway);
+        let names_gateway = replaced.iter().any(|args| has_default_route_option(&args.options))
+            || has_default_route_option(&request.config)
+            || replaced_addresses().chain(&request.addresses).any(may_address_spec_provide_gateway);
         if names_gateway {
             kept.config.routes.retain(|route| {
                 let mut gateways = record.gateways.iter();
@@ -116,7 +116,7 @@ impl LockedProjectHooks {
                 (Guard::PortSecurity, options.port_security && record.has_port_security()),
             ] {
                 if is_named {
-                    setters.note_named(guard, &self.ctx.origin.guard_setter(), false);
+                    setters.record_who_set_guard(guard, &self.ctx.origin.guard_setter(), false);
                 }
             }
         }
@@ -160,14 +160,14 @@ fn is_subset<T: PartialEq>(items: &[T], others: &[T]) -> bool {
     items.iter().all(|item| others.contains(item))
 }
 
-fn names_default_route(options: &AttachLinkOptions) -> bool {
+fn has_default_route_option(options: &AttachLinkOptions) -> bool {
     !options.gateways.is_empty()
         || options.default_route
         || options.take_default_route
         || options.metric.is_some()
 }
 
-fn brings_gateway(address: &AddressSpec) -> bool {
+fn may_address_spec_provide_gateway(address: &AddressSpec) -> bool {
     match address {
         AddressSpec::Static(address) => address.gateway.is_some(),
         AddressSpec::Auto | AddressSpec::None => false,

@@ -3,7 +3,7 @@
 //! would be in both tenants. The decision cannot wait for the last hook, so it uses the files' hooks.
 
 use super::project::LockedProjectHooks;
-use super::runs::does_run_supersede;
+use super::runs::does_sidecar_run_override_earlier;
 use netpipe_base::Result;
 use netpipe_registry::compose_hooks::{AttachHook, HookCommand, RecordedHook};
 use netpipe_registry::segment::NamedNetworkSpecs;
@@ -51,20 +51,21 @@ impl<'h> HookSegment<'h> {
         is_isolated(self) && is_isolated(other) && !shares_tenant
     }
 
-    fn has_variable(&self) -> bool {
+    fn has_unexpanded_compose_variable(&self) -> bool {
         self.link.contains('$') || self.vlan.is_some_and(|vlan| vlan.contains('$'))
     }
 }
 
 /// Chooses those of the `earlier` hooks of a target that `new` replaces, by index. `declared` has the
 /// target's hooks in the files. A link behind a variable spares nothing, because it may have moved too.
-fn choose_predecessors(
+fn choose_hooks_replaced_by_new_hook(
     new: &HookSegment<'_>,
     earlier: &[HookSegment<'_>],
     declared: &[HookSegment<'_>],
 ) -> Vec<usize> {
     let is_declared = |segment| declared.iter().any(|other| other.is_same(segment));
-    let variable_count = declared.iter().filter(|other| other.has_variable()).count();
+    let variable_count =
+        declared.iter().filter(|other| other.has_unexpanded_compose_variable()).count();
     // Files without the new hook may be an old copy of those that Compose has read.
     let are_files_current = is_declared(new) || variable_count > 0;
     let mut candidates =
@@ -100,14 +101,21 @@ impl LockedProjectHooks {
         let hooks = &self.record.hooks;
         let new_hook = &hooks[position];
         let (earlier, current): (Vec<_>, Vec<_>) = (0..hooks.len())
-            .filter(|index| *index != position && is_alike(&hooks[*index], new_hook, &targets))
+            .filter(|index| {
+                *index != position
+                    && is_same_active_command_for_target(&hooks[*index], new_hook, &targets)
+            })
             .partition(|index| {
-                does_run_supersede(&new_hook.run, &hooks[*index].run, &self.containers)
+                does_sidecar_run_override_earlier(
+                    &new_hook.run,
+                    &hooks[*index].run,
+                    &self.containers,
+                )
             });
 
         let predecessors = match new_hook.as_attach() {
             Some(attach_hook) if !earlier.is_empty() => {
-                let networks = self.ctx.registry()?.readable_networks()?;
+                let networks = self.ctx.registry()?.list_decodable_networks()?;
                 let list_segments = |indices: &[usize]| {
                     let attach_hooks = indices.iter().filter_map(|index| hooks[*index].as_attach());
                     Vec::from_iter(attach_hooks.map(|hook| HookSegment::new(hook, &networks)))
@@ -121,7 +129,8 @@ impl LockedProjectHooks {
                 let declared = declared.iter().filter(|hook| hook.target == attach_hook.target);
                 let declared =
                     Vec::from_iter(declared.map(|hook| HookSegment::new(hook, &networks)));
-                let chosen = choose_predecessors(&new, &list_segments(&earlier), &declared);
+                let chosen =
+                    choose_hooks_replaced_by_new_hook(&new, &list_segments(&earlier), &declared);
                 chosen.into_iter().map(|index| earlier[index]).collect()
             }
             // An interface has one shape.
@@ -135,7 +144,11 @@ impl LockedProjectHooks {
 }
 
 /// Returns whether `hook` is in effect, and is the same command as `new` for one of its `targets`.
-fn is_alike(hook: &RecordedHook, new: &RecordedHook, targets: &[Target]) -> bool {
+fn is_same_active_command_for_target(
+    hook: &RecordedHook,
+    new: &RecordedHook,
+    targets: &[Target],
+) -> bool {
     let is_same_command = match (&hook.request, &new.request) {
         (HookCommand::Attach(_), HookCommand::Attach(_)) => true,
         (HookCommand::Shape(old), HookCommand::Shape(new)) => old.ifname == new.ifname,
@@ -150,7 +163,7 @@ fn is_alike(hook: &RecordedHook, new: &RecordedHook, targets: &[Target]) -> bool
 mod tests {
     use serde_json::{from_value, json};
 
-    use super::{AttachHook, HookSegment, choose_predecessors};
+    use super::{AttachHook, HookSegment, choose_hooks_replaced_by_new_hook};
     use netpipe_registry::compose_hooks::HookTarget;
 
     fn build_hook(words: &str) -> AttachHook {
@@ -196,7 +209,7 @@ mod tests {
                 Vec::from_iter(hooks.iter().map(|hook| HookSegment::new(hook, &networks)))
             });
 
-            let chosen = choose_predecessors(&new[0], &earlier, &declared);
+            let chosen = choose_hooks_replaced_by_new_hook(&new[0], &earlier, &declared);
             let chosen = Vec::from_iter(chosen.iter().map(usize::to_string)).join(" ");
             assert_eq!(chosen, columns[3], "{row}");
         }

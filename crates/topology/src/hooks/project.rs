@@ -3,7 +3,7 @@
 //! The project owns what its hooks create as a topology does, under a name that is derived from the
 //! project and the host, such as `compose.shop.h1a2b3c4d`.
 
-use super::runs::does_run_supersede;
+use super::runs::does_sidecar_run_override_earlier;
 use netpipe_base::Result;
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::targets::compose_services::ContainerNamesByService;
@@ -57,7 +57,7 @@ impl LockedProjectHooks {
         // service has the same name.
         let ctx = ctx.with_compose_services(ContainerNamesByService::new());
         Ok(Self {
-            ctx: ctx.for_origin(RequestOrigin::Topology(record.topology.clone())),
+            ctx: ctx.clone_with_request_origin(RequestOrigin::Topology(record.topology.clone())),
             record,
             containers: Vec::new(),
             touched: Vec::new(),
@@ -131,7 +131,10 @@ impl LockedProjectHooks {
             .enumerate()
             .filter(move |(index, _)| *index != position)
             .map(|(_, hook)| hook)
-            .filter(|hook| !hook.expired && !does_run_supersede(run, &hook.run, &self.containers))
+            .filter(|hook| {
+                !hook.expired
+                    && !does_sidecar_run_override_earlier(run, &hook.run, &self.containers)
+            })
     }
 
     /// Marks an interface as stale, so that all of its hooks are applied to it again.

@@ -37,7 +37,7 @@ pub(super) fn find_latest_run(hooks: &[RecordedHook]) -> Option<&SidecarRun> {
 /// Returns whether the hooks of the sidecar run `run` override conflicting hooks of the run
 /// `earlier`. A run of another Compose service is overridden only if that service has no
 /// containers, because it may then be the same sidecar under a former name.
-pub(super) fn does_run_supersede(
+pub(super) fn does_sidecar_run_override_earlier(
     run: &SidecarRun,
     earlier: &SidecarRun,
     containers: &[ProjectContainer],
@@ -102,7 +102,9 @@ fn old_service_names_of_renamed_sidecar(
 
     hooks
         .iter()
-        .filter(|hook| does_run_supersede(run, &hook.run, containers) && has_successor(hook))
+        .filter(|hook| {
+            does_sidecar_run_override_earlier(run, &hook.run, containers) && has_successor(hook)
+        })
         .map(|hook| hook.run.service.clone())
         .collect()
 }
@@ -151,8 +153,8 @@ mod tests {
     use netpipe_registry::compose_hooks::HookHostObjectId;
 
     use super::{
-        HookCommand, RecordedHook, SidecarRun, does_run_supersede, mark_unrepeated_hooks,
-        upsert_hook_in_list,
+        HookCommand, RecordedHook, SidecarRun, does_sidecar_run_override_earlier,
+        mark_unrepeated_hooks, upsert_hook_in_list,
     };
 
     /// Builds a run of the sidecar `service`. A different `hash` stands for an edited definition.
@@ -216,8 +218,8 @@ mod tests {
     #[test]
     fn only_a_later_run_wins_a_conflict() {
         let [first, second] = [1, 2].map(|number| build_run(number, "net", "x"));
-        assert!(does_run_supersede(&second, &first, &[]));
-        assert!(!does_run_supersede(&first, &second, &[]));
-        assert!(!does_run_supersede(&second, &second, &[]));
+        assert!(does_sidecar_run_override_earlier(&second, &first, &[]));
+        assert!(!does_sidecar_run_override_earlier(&first, &second, &[]));
+        assert!(!does_sidecar_run_override_earlier(&second, &second, &[]));
     }
 }

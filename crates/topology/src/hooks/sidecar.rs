@@ -17,7 +17,9 @@ use super::runs::{
 use super::sync::SyncReport;
 use super::updater::RemovedProject;
 use netpipe_base::{Error, Result};
-use netpipe_containers::compose::{HookCoverage, OwnSidecarContainer, SidecarHooksOutcome};
+use netpipe_containers::compose::{
+    DeclaredHooksRunStatus, OwnSidecarContainer, SidecarHooksOutcome,
+};
 use netpipe_containers::compose_config::{ComposeConfig, DeclaredHook};
 use netpipe_context::targets::compose_services::ContainerNamesByService;
 use netpipe_context::{Context, agent};
@@ -51,7 +53,7 @@ pub struct OwnComposeSidecarContext {
 
 /// What a start of the sidecar says about the earlier hooks that it has not repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunEnding {
+pub enum SidecarRunCompleteness {
     /// All hooks of the files have run, so the user has deleted the others.
     Complete,
     /// The files are unknown. The others were deleted, or `up` was interrupted before them.
@@ -237,7 +239,7 @@ impl OwnComposeSidecarContext {
     pub fn delete_undone_hook_records(&self, ctx: &Context) -> Result<()> {
         let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
-            if hook.target().is_none() || !project.is_undone(&hook)? {
+            if hook.target().is_none() || !project.is_hook_effect_gone(&hook)? {
                 project.record.hooks.push(hook);
             }
         }
@@ -248,7 +250,7 @@ impl OwnComposeSidecarContext {
 
     /// Restores the hooks of a project that an updater has removed, if this sidecar has the same
     /// definition as the removed one, and gets no hook from Compose.
-    pub fn restore_after_update(&self, ctx: &Context) -> Result<SyncReport> {
+    pub fn restore_hooks_after_container_update(&self, ctx: &Context) -> Result<SyncReport> {
         let mut report = SyncReport::default();
         if !self.sidecar.is_one_off
             && !hooks_ran_marker_path().exists()
@@ -258,7 +260,7 @@ impl OwnComposeSidecarContext {
         {
             let mut project = self.lock_project(ctx)?;
             project.restore_removed_hooks(removed)?;
-            project.follow_recreated_sidecar(&self.sidecar);
+            project.reassign_hooks_to_recreated_sidecar(&self.sidecar);
             project.save()?;
             project.sync(&mut report)?;
         }
@@ -281,7 +283,7 @@ impl OwnComposeSidecarContext {
     /// # Errors
     /// Fails if a hook has failed or was skipped, so that the sidecar stops and the next `up` runs
     /// all hooks again. The exit code of a usage error tells `status` so.
-    pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<Option<RunEnding>> {
+    pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<Option<SidecarRunCompleteness>> {
         // A `docker compose run` container may exit before its last hook.
         if self.sidecar.is_one_off {
             return Ok(None);
@@ -300,13 +302,13 @@ impl OwnComposeSidecarContext {
             return Ok(None);
         }
         if commands.is_empty() && self.is_config_hash_recorded(ctx)? {
-            return Ok(Some(RunEnding::Recreated));
+            return Ok(Some(SidecarRunCompleteness::Recreated));
         }
 
-        match HookCoverage::compare(&commands, self.find_declared_hooks()) {
-            HookCoverage::All => Ok(Some(RunEnding::Complete)),
-            HookCoverage::Unknown => Ok(Some(RunEnding::Uncounted)),
-            HookCoverage::Partial { declared } => Err(Error::usage(format!(
+        match DeclaredHooksRunStatus::compare(&commands, self.find_declared_hooks()) {
+            DeclaredHooksRunStatus::All => Ok(Some(SidecarRunCompleteness::Complete)),
+            DeclaredHooksRunStatus::Unknown => Ok(Some(SidecarRunCompleteness::Uncounted)),
+            DeclaredHooksRunStatus::Partial { declared } => Err(Error::usage(format!(
                 "Compose has run only {} of the {declared} hooks in {}",
                 commands.len(),
                 Vec::from_iter(self.sidecar.files.iter().map(|file| escape_and_truncate(file)))
@@ -326,7 +328,7 @@ impl OwnComposeSidecarContext {
         Ok(hooks.iter().any(|hook| hook.run.config_hash == self.sidecar.config_hash))
     }
 
-    fn explain_unknown_count(&self) -> &'static str {
+    fn explain_why_hook_count_is_unknown(&self) -> &'static str {
         if self.config.is_some() {
             "the project's files on this host have other hooks than those that have run"
         } else if ComposeConfig::are_files_on_host(&self.sidecar.files) {
@@ -339,7 +341,11 @@ impl OwnComposeSidecarContext {
 
     /// Undoes the hooks that this run has replaced and, if it is complete, those that it has not
     /// repeated.
-    pub fn finish_run_and_prune(&self, ctx: &Context, ending: RunEnding) -> Result<SyncReport> {
+    pub fn finish_run_and_prune(
+        &self,
+        ctx: &Context,
+        ending: SidecarRunCompleteness,
+    ) -> Result<SyncReport> {
         let mut report = SyncReport::default();
         if !ctx.records.store_exists() {
             return Ok(report);
@@ -349,15 +355,15 @@ impl OwnComposeSidecarContext {
         let run = current_or_next_sidecar_run(&project.record.hooks, &self.sidecar);
         let hooks = &mut project.record.hooks;
         match ending {
-            RunEnding::Complete => {
+            SidecarRunCompleteness::Complete => {
                 mark_unrepeated_hooks(hooks, &run, &project.containers, |hook| hook.expired = true);
             }
-            RunEnding::Uncounted => {
+            SidecarRunCompleteness::Uncounted => {
                 mark_unrepeated_hooks(
                     hooks,
                     &run,
                     &project.containers,
-                    RecordedHook::mark_left_over,
+                    RecordedHook::mark_unconfirmed_by_later_run,
                 );
                 // An edit expires all hooks of its network, also those that the files still have. So
                 // their guards must stay.
@@ -365,10 +371,12 @@ impl OwnComposeSidecarContext {
                     !hook.expired || !matches!(hook.objects(), [HookHostObjectId::Network(_)])
                 });
             }
-            RunEnding::Recreated => project.follow_recreated_sidecar(&self.sidecar),
+            SidecarRunCompleteness::Recreated => {
+                project.reassign_hooks_to_recreated_sidecar(&self.sidecar)
+            }
         }
-        if project.record.hooks.iter().any(RecordedHook::may_be_left_over) {
-            let cause = self.explain_unknown_count();
+        if project.record.hooks.iter().any(RecordedHook::is_unconfirmed_by_later_run) {
+            let cause = self.explain_why_hook_count_is_unknown();
             ctx.warn(format!(
                 "hooks that have not run again stay in effect, because {cause}; see `netpipe status`"
             ));
@@ -403,7 +411,7 @@ impl LockedProjectHooks {
     /// was done to each.
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<ComposeHookOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
-        let _shared_probes = self.expect_probes(position, &targets.selected);
+        let _shared_probes = self.set_up_shared_address_probes(position, &targets.selected);
         let mut outcomes = Vec::new();
         for target in &targets.selected {
             match self.apply_hook(position, target)? {

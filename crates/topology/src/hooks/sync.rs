@@ -94,19 +94,19 @@ impl LockedProjectHooks {
     /// Cleans up if the project was taken down or has no containers, undoes the expired hooks if
     /// the last run has finished, applies the pending hooks, and saves the record.
     pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
-        let was_taken_down = self.was_taken_down();
+        let was_taken_down = self.was_removed_by_compose_down();
         let has_ended = was_taken_down || self.containers.is_empty();
         // A full disk must not keep the addresses from being freed.
-        if has_ended && let Err(error) = self.save_for_updater() {
+        if has_ended && let Err(error) = self.back_up_hooks_of_removed_project() {
             report.errors.push(error);
         }
         if was_taken_down {
-            self.detach_containers(report)?;
+            self.detach_removed_or_recreated_containers(report)?;
         }
         // A project without containers need not have been taken down, so nothing is detached for
         // that alone. But the hooks that have no links left can go.
         if has_ended {
-            self.remove_unused_hooks(report)?;
+            self.delete_hooks_of_removed_containers(report)?;
         }
         // A failure to undo old hooks is only reported, so that the pending hooks are still applied
         // to new containers.
@@ -122,7 +122,7 @@ impl LockedProjectHooks {
         if has_undone_hooks {
             self.forget_expired_hooks();
         }
-        self.untrack_lost_links()?;
+        self.forget_links_of_removed_containers()?;
         self.save()
     }
 
@@ -139,7 +139,7 @@ impl LockedProjectHooks {
 
             let targets = self.select_targets_and_trim_links(position)?;
             report.errors.extend(targets.rejections);
-            let _shared_probes = self.expect_probes(position, &targets.selected);
+            let _shared_probes = self.set_up_shared_address_probes(position, &targets.selected);
             for target in targets.selected {
                 self.ctx.interrupt.fail_if_interrupted()?;
                 // An earlier hook has just failed for this container, so hold back the hooks that
@@ -172,7 +172,7 @@ impl LockedProjectHooks {
             report.changes.push(format!(
                 "attached: {target} {} in {}",
                 record.owner.ifname,
-                record.link_label()
+                record.link_name_for_display()
             ));
         }
         Ok(())
@@ -185,7 +185,7 @@ impl LockedProjectHooks {
             "detached: {} {} from {}",
             owner.target,
             owner.ifname,
-            attachment.link_label()
+            attachment.link_name_for_display()
         ));
         Ok(())
     }
@@ -231,7 +231,7 @@ impl LockedProjectHooks {
                 .record
                 .hooks
                 .iter()
-                .any(|hook| hook.find_requested_link(&attachment.owner).is_some());
+                .any(|hook| hook.find_interface_requested_by_hook(&attachment.owner).is_some());
             if !is_requested {
                 self.detach(&attachment, report)?;
             }
@@ -345,7 +345,7 @@ impl LockedProjectHooks {
     }
 
     /// Drops the hooks' link entries whose container and attachment both no longer exist.
-    fn untrack_lost_links(&mut self) -> Result<()> {
+    fn forget_links_of_removed_containers(&mut self) -> Result<()> {
         let mut lost = Vec::new();
         for link in self.record.hooks.iter().flat_map(|hook| &hook.links) {
             if self.find_container(&link.target).is_none() && !self.has_interface(link)? {
@@ -364,7 +364,7 @@ impl LockedProjectHooks {
     /// Having no containers does not prove that. A tool that updates containers may be replacing
     /// the last one, after the stopped container that ran the hooks was pruned. The result is then
     /// `false`, as it is if the engine cannot be asked.
-    fn was_taken_down(&self) -> bool {
+    fn was_removed_by_compose_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(latest_run) = find_latest_run(hooks) else {
             return false;
@@ -394,7 +394,7 @@ impl LockedProjectHooks {
 
     /// Detaches the removed containers, to free their addresses. A successor with the same name may
     /// already have inherited an attachment, and is detached too.
-    fn detach_containers(&mut self, report: &mut SyncReport) -> Result<()> {
+    fn detach_removed_or_recreated_containers(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             let has_successor = self.find_container(&attachment.owner.target).is_some();
             if has_successor || self.is_container_removed(&attachment)? {
@@ -423,14 +423,14 @@ impl LockedProjectHooks {
     /// Deletes the hooks whose containers no longer exist. Hooks that add host objects are kept,
     /// with those objects: a tunnel may carry other traffic, and the sidecar's next run is compared
     /// with these hooks.
-    fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
+    fn delete_hooks_of_removed_containers(&mut self, report: &mut SyncReport) -> Result<()> {
         // Do nothing if the engine looks empty: it may have started before its disk was mounted.
         if self.ctx.connect_engine()?.query_info(&self.ctx.interrupt)?.has_no_images_or_containers()
         {
             return Ok(());
         }
 
-        self.untrack_lost_links()?;
+        self.forget_links_of_removed_containers()?;
         self.record.hooks.retain(|hook| {
             let adds_host_objects = hook.target().is_none();
             adds_host_objects || !hook.links.is_empty()

@@ -62,7 +62,7 @@ impl RemovedProject {
 
 impl LockedProjectHooks {
     /// Sets the hooks and links of a project without containers aside, before they are removed.
-    pub fn save_for_updater(&self) -> Result<()> {
+    pub fn back_up_hooks_of_removed_project(&self) -> Result<()> {
         let mut hooks = self.record.hooks.clone();
         hooks.retain(|hook| !hook.expired && hook.target().is_some());
         let Some(run) = find_latest_run(&hooks) else {
@@ -106,7 +106,8 @@ impl LockedProjectHooks {
         attachment: &AttachmentRecord,
     ) -> Result<()> {
         let owner = &attachment.owner;
-        let (Some(attach_hook), Some(_)) = (hook.as_attach(), hook.find_requested_link(owner))
+        let (Some(attach_hook), Some(_)) =
+            (hook.as_attach(), hook.find_interface_requested_by_hook(owner))
         else {
             return Ok(());
         };
@@ -126,7 +127,7 @@ impl LockedProjectHooks {
 
     /// Makes a sidecar that has run no hooks the successor of the one with the same definition, so
     /// that its removal shows the next `down`.
-    pub fn follow_recreated_sidecar(&mut self, sidecar: &OwnSidecarContainer) {
+    pub fn reassign_hooks_to_recreated_sidecar(&mut self, sidecar: &OwnSidecarContainer) {
         for hook in &mut self.record.hooks {
             if hook.run.service == sidecar.service && hook.run.config_hash == sidecar.config_hash {
                 hook.run.container.clone_from(&sidecar.id);

@@ -11,7 +11,7 @@ use netpipe_plugins::compose::parse_recorded_options;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_spec::{DeclaredNetworkResources, ProviderBridge, join_with_commas};
 use netpipe_tenants::compose_provider::{addresses, find_service_record, release};
-use netpipe_tenants::ipam::guard_setters::note_repeated_guards;
+use netpipe_tenants::ipam::guard_setters::save_requester_of_unchanged_guards;
 use netpipe_tenants::ipam::network_update::validate_network_change;
 use netpipe_tenants::object_claims::SharedObjectName::{self, Bridge, Network, Tunnel};
 use netpipe_tenants::object_claims::{
@@ -30,12 +30,13 @@ pub(super) struct ServiceEdit<'a> {
 impl ServiceEdit<'_> {
     /// Rejects an edit that is known to fail, before any traffic is disturbed.
     pub fn validate(&self, record: &ComposeServiceRecord) -> Result<()> {
-        for object in release::list_objects_to_remove(self.ctx, record)? {
-            if !self.drops_object(record, &object) {
+        for object in release::list_resources_deleted_on_release(self.ctx, record)? {
+            if !self.does_edit_drop_object(record, &object) {
                 continue;
             }
             if matches!(object, Network(_))
-                && let Some(reason) = release::describe_guard_of_others(self.ctx, record)?
+                && let Some(reason) =
+                    release::explain_if_others_restricted_network(self.ctx, record)?
             {
                 let message = format!("the new options cannot remove {reason}");
                 return Err(Error::conflict(message));
@@ -63,7 +64,8 @@ impl ServiceEdit<'_> {
                 && !is_creator
                 && blocking_users == [ObjectUser::Command];
             let users = join_with_commas(&blocking_users);
-            let fits = || objects::fits_without_change(self.ctx, record, self.to, &object);
+            let fits =
+                || objects::object_already_matches_declaration(self.ctx, record, self.to, &object);
             if !is_bridge_of_command && !fits().unwrap_or(false) {
                 let message =
                     format!("the new options change {object}, which also belongs to {users}");
@@ -107,8 +109,8 @@ impl ServiceEdit<'_> {
         record: &mut ComposeServiceRecord,
     ) -> Result<Vec<String>> {
         let before = record.clone();
-        let outcome = release::release_objects(self.ctx, record, |object| {
-            self.drops_object(&before, object)
+        let outcome = release::release_selected_service_resources(self.ctx, record, |object| {
+            self.does_edit_drop_object(&before, object)
         })?;
         match outcome.still_in_use.first() {
             None => Ok(outcome.removed),
@@ -120,7 +122,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Returns the objects that the edit changes in place, after removing what would be in its way.
-    pub fn prepare_edited_objects(
+    pub fn remove_obstacles_and_list_edited_objects(
         &self,
         record: &ComposeServiceRecord,
     ) -> Result<Vec<SharedObjectName>> {
@@ -135,13 +137,13 @@ impl ServiceEdit<'_> {
                 mark_removable_by_last_user(self.ctx, &object)?;
             }
             if let (Network(name), Some((_, spec))) = (&object, &self.to.network) {
-                addresses::free_addresses_outside_spec(self.ctx, record, name, spec)?;
+                addresses::free_reserved_ips_invalid_in_new_spec(self.ctx, record, name, spec)?;
             }
             // A network's record may not say who has set its guards. Those in the old options are the service's.
             if let (Network(name), Some((_, old_spec))) = (&object, &self.from.network)
                 && let Some(network) = self.ctx.registry()?.network_record(name)?
             {
-                note_repeated_guards(self.ctx, name, &network, old_spec)?;
+                save_requester_of_unchanged_guards(self.ctx, name, &network, old_spec)?;
             }
             edited.push(object);
         }
@@ -155,12 +157,17 @@ impl ServiceEdit<'_> {
     ) -> Vec<(SharedObjectName, bool)> {
         let mut objects = network_objects_of_compose_service(record);
         objects.retain(|(object, _)| {
-            !self.drops_object(record, object) && !has_same_options(object, self.from, self.to)
+            !self.does_edit_drop_object(record, object)
+                && !has_same_options(object, self.from, self.to)
         });
         objects
     }
 
-    pub fn drops_object(&self, record: &ComposeServiceRecord, object: &SharedObjectName) -> bool {
+    pub fn does_edit_drop_object(
+        &self,
+        record: &ComposeServiceRecord,
+        object: &SharedObjectName,
+    ) -> bool {
         // A bridge cannot switch between Linux and Open vSwitch in place.
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let was_ovs = self.from.bridge.as_ref().map(ProviderBridge::is_ovs);
@@ -196,7 +203,7 @@ impl ServiceEdit<'_> {
                 // Each host of a project gets the edit with its own `up`.
                 ObjectUser::Provider { host, project, service } if *project == record.project => {
                     *host != record.host
-                        || self.sibling_agrees(
+                        || self.is_other_service_config_compatible(
                             find_service_record(self.ctx, project, service)?,
                             object,
                         )?
@@ -211,7 +218,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Services may differ, because each can declare its own addresses on a bridge, or VLANs on a tunnel.
-    fn sibling_agrees(
+    fn is_other_service_config_compatible(
         &self,
         sibling: Option<ComposeServiceRecord>,
         object: &SharedObjectName,
@@ -258,7 +265,7 @@ pub(super) fn read_recorded_options(
         options.addresses.clear();
     }
 
-    options.addresses = addresses::resolve_auto_addresses(ctx, record, &options)?;
+    options.addresses = addresses::replace_auto_with_reserved_ips(ctx, record, &options)?;
     resolve_bridge_altname(ctx, options)
 }
 
@@ -286,7 +293,7 @@ fn has_same_options(
 
 fn build_sorted_bridge(declared: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
     let bridge = declared.bridge.as_ref()?;
-    let item = bridge.options.clone().into_bridge_item(&bridge.link).ok()?;
+    let item = bridge.options.clone().into_validated_topology_bridge(&bridge.link).ok()?;
     let mut config = DesiredBridgeConfig::from(&item);
     config.addresses.sort();
     config.ports.sort();
@@ -295,7 +302,7 @@ fn build_sorted_bridge(declared: &DeclaredNetworkResources) -> Option<DesiredBri
 
 fn has_attachments(ctx: &Context, object: &SharedObjectName) -> Result<bool> {
     match object {
-        Bridge(name) => ctx.is_link_used(name),
+        Bridge(name) => ctx.is_link_used_by_any_attachment(name),
         Network(name) => {
             let addresses = ctx.registry()?.used_addresses(Some(name))?;
             Ok(addresses.iter().any(|(.., address)| address.owner.is_some()))

@@ -39,13 +39,13 @@ pub fn bring_up_service(
         free_attachments_of_deleted_containers(ctx, &record);
     }
 
-    let ctx = &ctx.for_origin(RequestOrigin::ComposeProvider);
+    let ctx = &ctx.clone_with_request_origin(RequestOrigin::ComposeProvider);
     let result = with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_all_claims_on_host(ctx)?;
         let mut declared = objects::resolve_bridge_altname(ctx, declared.clone())?;
-        objects::keep_bridge_and_tenant(ctx, project, service, &mut declared)?;
+        objects::inherit_omitted_bridge_and_tenant(ctx, project, service, &mut declared)?;
         let declared = &objects::complete_network(ctx, declared)?;
-        let record = match recover_service(ctx, project, service, declared)? {
+        let record = match roll_back_interrupted_service_command(ctx, project, service, declared)? {
             Some(record) => record,
             None => ComposeServiceRecord::new(&ctx.host, project, service, &declared.raw_options),
         };
@@ -56,8 +56,8 @@ pub fn bring_up_service(
 }
 
 /// Gives each running service whose edit was killed its previous options back, and returns their names.
-pub fn undo_killed_edits(ctx: &Context) -> Result<Vec<String>> {
-    let ctx = &ctx.for_origin(RequestOrigin::ComposeProvider);
+pub fn roll_back_interrupted_service_edits(ctx: &Context) -> Result<Vec<String>> {
+    let ctx = &ctx.clone_with_request_origin(RequestOrigin::ComposeProvider);
     let has_edit = |record: &ComposeServiceRecord| record.edit.is_some() && !record.is_unfinished();
     let records = ctx.registry()?.list_compose_records()?;
 
@@ -70,7 +70,7 @@ pub fn undo_killed_edits(ctx: &Context) -> Result<Vec<String>> {
             let name = listed.qualified_name();
             if !dry_run::is_enabled() {
                 with_error_context(&format!("cannot undo the edit of `{name}`"), || {
-                    undo_killed_edit(ctx, record)
+                    roll_back_interrupted_service_edit(ctx, record)
                 })?;
                 netpipe_tenants::sync_nat_with_host_routing(ctx);
             }
@@ -80,7 +80,7 @@ pub fn undo_killed_edits(ctx: &Context) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn undo_killed_edit(ctx: &Context, record: ComposeServiceRecord) -> Result<()> {
+fn roll_back_interrupted_service_edit(ctx: &Context, record: ComposeServiceRecord) -> Result<()> {
     let Some(new_options) = &record.edit else {
         return Ok(());
     };
@@ -90,7 +90,7 @@ fn undo_killed_edit(ctx: &Context, record: ComposeServiceRecord) -> Result<()> {
 }
 
 /// Undoes what a killed command has left, unless it had the options `declared`. Returns the service's record.
-fn recover_service(
+fn roll_back_interrupted_service_command(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
@@ -105,10 +105,10 @@ fn recover_service(
     }
 
     if record.is_unfinished() {
-        release::take_down(ctx, record)?;
+        release::release_all_resources_of_service(ctx, record)?;
     }
     if let Some(record) = find_record()? {
-        undo_killed_edit(ctx, record)?;
+        roll_back_interrupted_service_edit(ctx, record)?;
     }
     find_record()
 }
@@ -148,10 +148,10 @@ fn apply_options(
     }
 
     let removed = edit.release_dropped_objects(&mut record)?;
-    let mut messages = ProviderMessage::describe_each("removed", removed);
+    let mut messages = ProviderMessage::build_info_message_per_item("removed", removed);
     let mut freed = addresses::list_reserved_addresses(ctx, &record)?;
-    let edited = edit.prepare_edited_objects(&record)?;
-    claims::claim_declared_objects(ctx, &mut record, to)?;
+    let edited = edit.remove_obstacles_and_list_edited_objects(&record)?;
+    claims::save_claims_on_declared_resources(ctx, &mut record, to)?;
     fault_injection::inject_if_due("the reservation")?;
 
     // The network and the tunnel need the bridge, which is the last in the order of removal.
@@ -161,7 +161,7 @@ fn apply_options(
         fault_injection::inject_if_due("a part of a service")?;
     }
 
-    claims::identify_objects(ctx, &mut record, to)?;
+    claims::fill_claims_with_resource_identity(ctx, &mut record, to)?;
     record.state = RecordState::Active;
     record.edit = None;
     record.raw_options.clone_from(&to.raw_options);
@@ -171,8 +171,8 @@ fn apply_options(
     let changes = addresses::commit_record_and_addresses(ctx, &record, to)?;
     freed.extend(changes.to_free);
     let reserved = changes.to_reserve.into_iter().map(|(address, _)| address);
-    messages.extend(ProviderMessage::describe_each("removed address", freed));
-    messages.extend(ProviderMessage::describe_each("made address", reserved));
+    messages.extend(ProviderMessage::build_info_message_per_item("removed address", freed));
+    messages.extend(ProviderMessage::build_info_message_per_item("made address", reserved));
     Ok(messages)
 }
 
@@ -189,7 +189,7 @@ fn roll_back(failed: &ServiceEdit<'_>, before: &ComposeServiceRecord, mut error:
         }
 
         if let Some(record) = find_record()?.filter(|_| before.is_unfinished()) {
-            let still_in_use = release::take_down(ctx, record)?.still_in_use;
+            let still_in_use = release::release_all_resources_of_service(ctx, record)?.still_in_use;
             // After a `down`, these objects were in use before.
             for reason in still_in_use.iter().filter(|_| !before.leaving) {
                 hints.push(format!(

@@ -33,14 +33,14 @@ pub(super) fn apply_object(
     } else if let (Some(item), Some(claim)) = (topology.bridges.first_mut(), &record.bridge)
         && let Some(existing) = claims::find_claimed_bridge(ctx, claim)?
     {
-        if !claims::is_bridge_of_services(ctx, claim)? {
+        if !claims::is_bridge_deleted_with_last_service(ctx, claim)? {
             return require_bridge_has_ips_and_ports(&existing, item).map(|()| None);
         }
         // A tunnel may have lowered the MTU.
         item.mtu = None;
     }
 
-    let topology = apply::resolve_single_object(ctx, topology, &options)?;
+    let topology = apply::resolve_fileless_topology(ctx, topology, &options)?;
     let report = apply::apply(ctx, &topology, &options, &|_, _| {})?;
     let Some((change, result)) = report.changes.into_iter().next() else {
         return Ok(None);
@@ -60,14 +60,14 @@ pub(super) fn apply_object(
 }
 
 /// Returns whether `object` has everything that the service declares.
-pub(super) fn fits_without_change(
+pub(super) fn object_already_matches_declaration(
     ctx: &Context,
     record: &ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
     object: &SharedObjectName,
 ) -> Result<bool> {
     let options = ApplyOptions::default();
-    let topology = apply::resolve_single_object(
+    let topology = apply::resolve_fileless_topology(
         ctx,
         build_topology(ctx, record, declared, object)?,
         &options,
@@ -86,7 +86,7 @@ fn build_topology(
     match object {
         SharedObjectName::Bridge(_) => {
             if let (Some(bridge), Some(claim)) = (&declared.bridge, &record.bridge) {
-                let item = bridge.options.clone().into_bridge_item(&bridge.link)?;
+                let item = bridge.options.clone().into_validated_topology_bridge(&bridge.link)?;
                 topology.bridges.push(BridgeItem { ovs: claim.ovs, ..item });
             }
         }
@@ -97,7 +97,8 @@ fn build_topology(
         }
         SharedObjectName::Tunnel(_) => {
             if let Some(named) = &declared.tunnel {
-                let spec = netpipe_host::tunnel::hosts::resolve_named_addresses(ctx, named)?;
+                let spec =
+                    netpipe_host::tunnel::hosts::update_request_to_current_host_ips(ctx, named)?;
                 topology.tunnels.push(TunnelItem { position, spec });
             }
         }
@@ -122,7 +123,7 @@ pub(super) fn resolve_bridge_altname(
 }
 
 /// Lets a VLAN keep the bridge and tenant that the service omits, unless the service has created it.
-pub(super) fn keep_bridge_and_tenant(
+pub(super) fn inherit_omitted_bridge_and_tenant(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
@@ -134,7 +135,9 @@ pub(super) fn keep_bridge_and_tenant(
     {
         let as_creator = (SharedObjectName::Network(name.clone()), true);
         let is_creator = match find_service_or_reject_other_netns(ctx, project, service)? {
-            Some(record) => claims::list_claimed_objects(ctx, &record)?.contains(&as_creator),
+            Some(record) => {
+                claims::list_claims_in_removal_order(ctx, &record)?.contains(&as_creator)
+            }
             None => false,
         };
         if !is_creator {
@@ -151,10 +154,10 @@ pub(super) fn complete_network(
 ) -> Result<DeclaredNetworkResources> {
     if let Some((name, spec)) = &mut declared.network {
         if spec.tenant.is_some() {
-            let (_, networks) = ctx.registry()?.networks_with_revision()?;
+            let (_, networks) = ctx.registry()?.list_networks_with_store_revision()?;
             *spec = complete_network_spec(ctx, name, spec.clone().into(), &networks)?;
         } else if let Some(recorded) = ctx.registry()?.network(name)? {
-            spec.keep_order_of(&recorded);
+            spec.adopt_recorded_order_of_equal_lists(&recorded);
         }
     }
     Ok(declared)

@@ -28,7 +28,7 @@ pub fn preview_service(
     declared: &DeclaredNetworkResources,
 ) -> Result<ServicePreview> {
     let mut declared = objects::resolve_bridge_altname(ctx, declared.clone())?;
-    objects::keep_bridge_and_tenant(ctx, project, service, &mut declared)?;
+    objects::inherit_omitted_bridge_and_tenant(ctx, project, service, &mut declared)?;
     let mut additions = format_add_commands(options, &declared);
     let mut requests = declared.addresses.clone();
     let mut preview = ServicePreview::default();
@@ -38,10 +38,14 @@ pub fn preview_service(
         preview.dropped_options.clone_from(&record.raw_options);
         preview.dropped_options.retain(|option| !declared.raw_options.contains(option));
 
-        requests = preview.add_address_releases(ctx, record, to)?;
+        requests = preview.add_ip_release_commands_to_preview(ctx, record, to)?;
         if edit::has_changed_options(record, to) {
             let from = &read_recorded_options(ctx, record)?;
-            preview.add_edit(&ServiceEdit { ctx, from, to }, record, &mut additions)?;
+            preview.add_edit_commands_to_preview(
+                &ServiceEdit { ctx, from, to },
+                record,
+                &mut additions,
+            )?;
         }
     }
 
@@ -58,7 +62,7 @@ pub fn preview_service(
 
 impl ServicePreview {
     /// Adds the releases of the reservations that go, and returns the requests that have none yet.
-    fn add_address_releases(
+    fn add_ip_release_commands_to_preview(
         &mut self,
         ctx: &Context,
         record: &ComposeServiceRecord,
@@ -67,9 +71,10 @@ impl ServicePreview {
         let mut released = addresses::list_reserved_addresses(ctx, record)?;
         let mut missing = Vec::new();
         if let Some((name, spec)) = &to.network {
-            let resolved = addresses::resolve_auto_addresses(ctx, record, to)?;
+            let resolved = addresses::replace_auto_with_reserved_ips(ctx, record, to)?;
             for (request, resolved) in to.addresses.iter().zip(resolved) {
-                let ip = resolved.ip.filter(|ip| addresses::allows_reservation(spec, *ip));
+                let ip =
+                    resolved.ip.filter(|ip| addresses::is_non_gateway_ip_in_subnets(spec, *ip));
                 let address = ip.map(|ip| NetworkScopedIp::new(name, ip));
                 match released.iter().position(|old| Some(old) == address.as_ref()) {
                     Some(position) => drop(released.remove(position)),
@@ -85,19 +90,19 @@ impl ServicePreview {
     }
 
     /// Adds the removals of the objects that go, and gives `--exact` to the `additions` of those that change.
-    fn add_edit(
+    fn add_edit_commands_to_preview(
         &mut self,
         edit: &ServiceEdit<'_>,
         record: &ComposeServiceRecord,
         additions: &mut [(SharedObjectName, ShellCommand)],
     ) -> Result<()> {
         let ServiceEdit { ctx, from, to } = *edit;
-        for object in release::list_objects_to_remove(ctx, record)? {
-            if !edit.drops_object(record, &object) {
+        for object in release::list_resources_deleted_on_release(ctx, record)? {
+            if !edit.does_edit_drop_object(record, &object) {
                 continue;
             }
             if matches!(object, Network(_))
-                && let Some(reason) = release::describe_guard_of_others(ctx, record)?
+                && let Some(reason) = release::explain_if_others_restricted_network(ctx, record)?
             {
                 ctx.warn(format!("`up` does not remove {reason}"));
             } else {
@@ -123,8 +128,11 @@ impl ServicePreview {
             if let (Network(_), Some((_, old)), Some((_, new))) =
                 (&*object, &from.network, &to.network)
             {
-                for guard in old.list_guards() {
-                    exact = exact.literal_if(!new.has_guard(guard), guard.removal_option());
+                for guard in old.list_security_guards_that_are_set() {
+                    exact = exact.append_literal_if(
+                        !new.has_guard(guard),
+                        guard.cli_option_that_removes_guard(),
+                    );
                 }
             }
             *command = exact;

@@ -88,7 +88,7 @@ pub fn compute_layout(nodes: &[LayoutNode], edges: &[LayoutEdge]) -> LayeredLayo
         grid.straighten_arrow(slots_between_nodes);
     }
     grid.move_top_to_zero();
-    let spans = grid.column_spans();
+    let spans = grid.compute_column_x_extents();
 
     let box_area = |slot: &ColumnSlot| {
         let ColumnSpan { left, right } = spans[slot.column];
@@ -519,7 +519,7 @@ impl ColumnGrid {
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
     fn straighten_arrow(&mut self, mut slot_ids: &[SlotId]) {
         while let Some(&last) = slot_ids.last() {
-            let (run_start, common_range) = self.find_alignable_tail(slot_ids);
+            let (run_start, common_range) = self.find_trailing_slots_alignable_at_one_y(slot_ids);
             let center_y = common_range.nearest_to(self.slots[last].center_y);
             for &slot_id in &slot_ids[run_start..] {
                 self.slots[slot_id].center_y = center_y;
@@ -531,11 +531,12 @@ impl ColumnGrid {
     /// Finds the longest run at the end of `slot_ids` whose slots can all move to the same y without
     /// overlapping other slots. Returns where the run starts, and the y values that suit all its slots.
     /// `slot_ids` must not be empty, and its last slot is always in the run.
-    fn find_alignable_tail(&self, slot_ids: &[SlotId]) -> (usize, YRange) {
+    fn find_trailing_slots_alignable_at_one_y(&self, slot_ids: &[SlotId]) -> (usize, YRange) {
         let mut run_start = slot_ids.len() - 1;
-        let mut common_range = self.free_y_range(slot_ids[run_start]);
+        let mut common_range = self.non_overlapping_y_range(slot_ids[run_start]);
         while run_start > 0 {
-            let narrowed = common_range.intersect(self.free_y_range(slot_ids[run_start - 1]));
+            let narrowed =
+                common_range.intersect(self.non_overlapping_y_range(slot_ids[run_start - 1]));
             if narrowed.is_empty() {
                 break;
             }
@@ -546,7 +547,7 @@ impl ColumnGrid {
     }
 
     /// Returns the centre y values that a slot can have without overlapping another slot of its column.
-    fn free_y_range(&self, slot_id: SlotId) -> YRange {
+    fn non_overlapping_y_range(&self, slot_id: SlotId) -> YRange {
         let slot = &self.slots[slot_id];
         let mut range = YRange { min: i32::MIN, max: i32::MAX };
 
@@ -596,7 +597,7 @@ impl ColumnGrid {
 
     /// Returns the horizontal extent of each column. The gap after a column is wider if its arrows
     /// are steep.
-    fn column_spans(&self) -> Vec<ColumnSpan> {
+    fn compute_column_x_extents(&self) -> Vec<ColumnSpan> {
         let mut spans = Vec::new();
         let mut left = 0;
         for column_slots in &self.columns {

@@ -15,7 +15,7 @@ use super::error::DiscoveryApiError;
 use super::responses::{
     DOCKER_SCOPE, NETWORK_DRIVER_NAME, container_health_status, hash_network_name_to_id,
 };
-use crate::discovery::view::{DiscoveredContainer, DiscoveredLink};
+use crate::discovery::view::{DiscoveredContainer, DiscoveredNetworkEndpoint};
 use netpipe_spec::escape_and_truncate;
 
 pub const CONTAINER_FILTER_NAMES: &str =
@@ -89,7 +89,7 @@ impl DockerFilters {
     /// A `health` filter includes them. So does `list_all` (Docker's `all` parameter), unless there
     /// is also a `status` filter: docker-gen always sends `all` together with `status=running`, and
     /// expects the usual list.
-    pub fn includes_unready(&self, list_all: bool) -> bool {
+    pub fn includes_unready_containers(&self, list_all: bool) -> bool {
         let has = |name: &str| self.values.get(name).is_some_and(|values| !values.is_empty());
         has("health") || list_all && !has("status")
     }
@@ -154,7 +154,7 @@ impl DockerFilters {
             && self.matches_name(&[&description.name, &format!("/{}", description.name)])
     }
 
-    pub fn matches_network(&self, link: &DiscoveredLink) -> bool {
+    pub fn matches_network(&self, link: &DiscoveredNetworkEndpoint) -> bool {
         self.matches_labels(&BTreeMap::new())
             && self.is_unset_or_any_match("id", |id_prefix| {
                 hash_network_name_to_id(link).starts_with(id_prefix)

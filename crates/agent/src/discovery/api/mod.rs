@@ -31,7 +31,9 @@ use tokio::time::timeout;
 
 use super::DiscoveryServer;
 use super::index::MISSING_LISTING_TIMEOUT;
-use super::view::{ContainerChange, DiscoveredContainer, DiscoveredLink, DiscoveryClientView};
+use super::view::{
+    ContainerChange, DiscoveredContainer, DiscoveredNetworkEndpoint, DiscoveryClientView,
+};
 use error::DiscoveryApiError;
 use netpipe_base::{lock_ignoring_poison, since_epoch};
 use netpipe_spec::escape_and_truncate;
@@ -73,7 +75,8 @@ impl DiscoveryClientHandler {
     pub(super) async fn serve(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let mut rejections = JoinSet::new();
-        let mut inherited = ConnectionKeptAcrossRestart::claim_inherited(&self.client_id);
+        let mut inherited =
+            ConnectionKeptAcrossRestart::claim_inherited_connections(&self.client_id);
 
         loop {
             // Serve the connections that the previous agent left open before any new one.
@@ -130,7 +133,7 @@ impl DiscoveryClientHandler {
         http_request: HttpRequest,
         has_room: bool,
     ) -> hyper::http::Result<Response<ResponseBody>> {
-        let request = admit_and_parse_request(&http_request, has_room);
+        let request = parse_request_if_within_limits(&http_request, has_room);
         let content_type = match request {
             Ok(DiscoveryRequest::Ping) => "text/plain",
             _ => JSON_CONTENT_TYPE,
@@ -165,28 +168,34 @@ impl DiscoveryClientHandler {
             DiscoveryRequest::Containers(filters, limit, list_all) => {
                 let mut containers = self
                     .read_view_when_ready(|view| {
-                        view.list_and_save_cursor(filters.includes_unready(list_all))
+                        view.list_containers_and_save_event_cursor(
+                            filters.includes_unready_containers(list_all),
+                        )
                     })
                     .await?;
                 containers.retain(|container| filters.matches_container(container));
 
                 container_list_body(containers, limit)
             }
-            DiscoveryRequest::Container(name) => self.build_container_body(&name).await?,
-            DiscoveryRequest::Image(name) => self.build_image_body(&name).await?,
+            DiscoveryRequest::Container(name) => self.build_container_inspect_body(&name).await?,
+            DiscoveryRequest::Image(name) => self.build_image_inspect_body(&name).await?,
             DiscoveryRequest::Networks(filters) => self.build_network_list_body(&filters).await?,
-            DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
+            DiscoveryRequest::Network(name) => self.build_network_inspect_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
                 let first_number =
                     self.read_view_when_ready(|view| view.subscription_start_index(since)).await?;
-                let wait_for_next = move |number| self.clone().wait_for_change(number, until);
+                let wait_for_next =
+                    move |number| self.clone().wait_for_next_container_change(number, until);
                 let changes = stream::unfold(first_number, wait_for_next);
                 streaming_body(changes.map(move |change| format_event_lines(&change, &filters)))
             }
         })
     }
 
-    async fn build_container_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+    async fn build_container_inspect_body(
+        &self,
+        name: &str,
+    ) -> Result<ResponseBody, DiscoveryApiError> {
         let search_result =
             self.read_view_when_ready(|view| find_container_by_name_or_id(view, name)).await?;
         // The `?` above covers a view that is not ready. This `?` covers a name that matches no
@@ -195,7 +204,10 @@ impl DiscoveryClientHandler {
         Ok(json_body(&responses::container_inspect_json(&container)))
     }
 
-    async fn build_image_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+    async fn build_image_inspect_body(
+        &self,
+        name: &str,
+    ) -> Result<ResponseBody, DiscoveryApiError> {
         let find_image = |view: &mut DiscoveryClientView| {
             view.all_containers()
                 .find_map(|container| responses::image_json_if_matching(container, name))
@@ -220,16 +232,20 @@ impl DiscoveryClientHandler {
         Ok(json_body(&list))
     }
 
-    async fn build_network_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+    async fn build_network_inspect_body(
+        &self,
+        name: &str,
+    ) -> Result<ResponseBody, DiscoveryApiError> {
         let with_unready = false;
         let (networks, containers) = self
             .read_view_when_ready(|view| {
-                (view.networks.clone(), view.list_and_save_cursor(with_unready))
+                (view.networks.clone(), view.list_containers_and_save_event_cursor(with_unready))
             })
             .await?;
 
-        let has_id_prefix =
-            |link: &&Arc<DiscoveredLink>| hash_network_name_to_id(link).starts_with(name);
+        let has_id_prefix = |link: &&Arc<DiscoveredNetworkEndpoint>| {
+            hash_network_name_to_id(link).starts_with(name)
+        };
         let link = networks
             .values()
             .rfind(|link| link.name == name)
@@ -272,7 +288,7 @@ impl DiscoveryClientHandler {
     /// `None` ends the client's event stream. That happens when the time `until` has passed, when
     /// the client's view is gone, or when the client has read so slowly that the change has dropped
     /// out of the history.
-    async fn wait_for_change(
+    async fn wait_for_next_container_change(
         self,
         number: usize,
         until: Option<Duration>,
@@ -287,7 +303,7 @@ impl DiscoveryClientHandler {
         let find_change = || {
             let index = &mut lock_ignoring_poison(&self.server.state).index;
             let view = index.client_view_mut(&self.client_id).filter(|view| view.is_settled)?;
-            view.get_change(number).map(Option::<&ContainerChange>::cloned)
+            view.get_change_by_sequence_number(number).map(Option::<&ContainerChange>::cloned)
         };
 
         loop {
@@ -300,7 +316,7 @@ impl DiscoveryClientHandler {
     }
 }
 
-fn admit_and_parse_request(
+fn parse_request_if_within_limits(
     http_request: &HttpRequest,
     has_room: bool,
 ) -> Result<DiscoveryRequest, DiscoveryApiError> {

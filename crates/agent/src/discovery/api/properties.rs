@@ -37,7 +37,10 @@ const MAX_ERROR_BYTES: usize = 1024;
 
 /// Parses a GET request, and applies its name or filters to `view`. The results of the filters do
 /// not matter; they only must not panic.
-fn parse_and_evaluate(view: &DiscoveryClientView, target: &str) -> Result<(), DiscoveryApiError> {
+fn parse_request_and_apply_filters(
+    view: &DiscoveryClientView,
+    target: &str,
+) -> Result<(), DiscoveryApiError> {
     match DiscoveryRequest::parse(&Method::GET, target)? {
         DiscoveryRequest::Container(name) => {
             find_container_by_name_or_id(view, &name)?;
@@ -68,7 +71,8 @@ fn fuzz_request_parser_and_filters() {
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::CONNECT] {
             assert!(DiscoveryRequest::parse(&method, target).is_err());
         }
-        if let Err(DiscoveryApiError(status, text)) = parse_and_evaluate(view, target) {
+        if let Err(DiscoveryApiError(status, text)) = parse_request_and_apply_filters(view, target)
+        {
             assert!(status.is_client_error() && text.len() < MAX_ERROR_BYTES, "{status} {text}");
             assert!(!text.contains(char::is_control), "{text:?}");
         }
@@ -116,7 +120,7 @@ fn responses_match_dockers_api_schema() {
     let containers = index
         .try_mark_view_complete(CLIENT_ID, Instant::now())
         .unwrap()
-        .list_and_save_cursor(false);
+        .list_containers_and_save_event_cursor(false);
 
     assert_matches_docker_schema::<SystemVersion>(&responses::version_json());
     assert_matches_docker_schema::<SystemInfo>(&responses::system_info_json(1));

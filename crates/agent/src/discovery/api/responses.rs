@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::discovery::view::{
-    ContainerChange, ContainerChangeKind, DiscoveredContainer, DiscoveredLink,
+    ContainerChange, ContainerChangeKind, DiscoveredContainer, DiscoveredNetworkEndpoint,
 };
 use netpipe_spec::{BackendHealth, HexBytes32};
 
@@ -45,7 +45,7 @@ pub fn system_info_json(containers: usize) -> Value {
 
 /// Derives a network ID from the tenant and the network name. Docker's own IDs differ between
 /// hosts, but clients match networks by ID.
-pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
+pub fn hash_network_name_to_id(link: &DiscoveredNetworkEndpoint) -> String {
     let (tenant, name) = &link.network;
     let tenant = tenant.as_ref().map_or("", |tenant| tenant.as_str());
     HexBytes32::sha256(format!("{tenant}/{name}").as_bytes()).to_string()
@@ -171,7 +171,7 @@ fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Va
     container.links.iter().map(|(name, link)| (name.clone(), endpoint_json(link))).collect()
 }
 
-fn endpoint_json(link: &DiscoveredLink) -> Value {
+fn endpoint_json(link: &DiscoveredNetworkEndpoint) -> Value {
     let [v4, v6] = first_address_per_family(link);
     let ip = |address: Option<IpNetwork>| to_string_or_empty(address.map(|address| address.ip()));
     let prefix_len = |address: Option<IpNetwork>| address.map_or(0, |address| address.prefix());
@@ -190,7 +190,7 @@ fn endpoint_json(link: &DiscoveredLink) -> Value {
 /// Builds Docker's network object for the network of `client_link`. It lists the `containers` that
 /// are in that network.
 pub fn network_json(
-    client_link: &DiscoveredLink,
+    client_link: &DiscoveredNetworkEndpoint,
     containers: &[Arc<DiscoveredContainer>],
 ) -> Value {
     let addresses = first_address_per_family(client_link);
@@ -256,12 +256,12 @@ pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
     })
 }
 
-fn first_address_per_family(link: &DiscoveredLink) -> [Option<IpNetwork>; 2] {
+fn first_address_per_family(link: &DiscoveredNetworkEndpoint) -> [Option<IpNetwork>; 2] {
     [true, false]
         .map(|is_ipv4| link.addresses.iter().copied().find(|address| address.is_ipv4() == is_ipv4))
 }
 
-fn gateway_for_address(link: &DiscoveredLink, address: IpNetwork) -> Option<IpAddr> {
+fn gateway_for_address(link: &DiscoveredNetworkEndpoint, address: IpNetwork) -> Option<IpAddr> {
     link.gateways.iter().copied().find(|gateway| gateway.is_ipv4() == address.is_ipv4())
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn plan_repair_steps(
     // scratch.
     let has_port_security_drift = drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let known_old_record = if has_port_security_drift { None } else { Some(record) };
-    let mut steps = update::host_side_update_steps(known_old_record, record)?;
+    let mut steps = update::plan_host_side_attachment_update(known_old_record, record)?;
     // A port gets its MTU before it joins the bridge, which would otherwise follow it.
     let (mtu_drift, other_drift): (Vec<_>, Vec<_>) =
         drift.iter().partition(|item| matches!(item, Drift::Mtu(..)));
@@ -65,9 +65,11 @@ pub(crate) fn plan_peer_repair_steps(
     drift: &[Drift],
     open_target: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
-    // `peer_view` is the record as seen from the other end of the pair, so that the peer can be
+    // `attachment_seen_from_veth_peer` is the record as seen from the other end of the pair, so that the peer can be
     // repaired like any link.
-    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.peer) else {
+    let (Some(peer_record), Some(peer_target)) =
+        (record.attachment_seen_from_veth_peer(), &open_target.peer)
+    else {
         return Ok(Vec::new());
     };
     let peer_drift: Vec<Drift> = drift
@@ -92,7 +94,7 @@ pub(crate) fn plan_peer_repair_steps(
     )?;
     Ok(steps
         .into_iter()
-        .map(|step| veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
+        .map(|step| veth_step::wrap_step_for_peer_netns(&peer_target.exec_prefix, step))
         .collect())
 }
 
@@ -118,7 +120,9 @@ fn drift_to_repair_steps(
     let ifname = &record.owner.ifname;
     match drift {
         // A name other than `ifname` is that of the host's end of the veth pair.
-        Drift::Down(name) if name != ifname => vec![Step::new_link_up(NetnsSide::Host, name)],
+        Drift::Down(name) if name != ifname => {
+            vec![Step::build_link_up_step(NetnsSide::Host, name)]
+        }
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host_side)),
         Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
             side: if name == ifname { NetnsSide::Target } else { NetnsSide::Host },
@@ -129,8 +133,8 @@ fn drift_to_repair_steps(
         // Duplicate address detection has failed for this address. Adding the address again starts
         // the detection afresh.
         Drift::Duplicate(ip) => vec![
-            Step::new_delete_address(NetnsSide::Target, ifname, *ip),
-            Step::new_add_address(NetnsSide::Target, ifname, *ip),
+            Step::build_delete_address_step(NetnsSide::Target, ifname, *ip),
+            Step::build_add_address_step(NetnsSide::Target, ifname, *ip),
         ],
         Drift::Mac(name) => {
             let before = netns_state.link(name).and_then(|link| link.mac);
@@ -158,7 +162,7 @@ fn drift_to_repair_steps(
             desired: (**expected).clone(),
             before: (**actual).clone(),
         })],
-        Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
+        Drift::NoFlag(name, flag) => vec![Step::build_enable_bridge_flag_step(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
@@ -174,7 +178,7 @@ fn drift_to_repair_steps(
         }
         Drift::Shape(name, mismatch) => {
             let (root, expected) = &**mismatch;
-            vec![shaping::set_qdiscs_step(name, *expected, root.netpipe_shaping())]
+            vec![shaping::build_qdisc_change_step(name, *expected, root.netpipe_shaping())]
         }
         // `plan_ip_config_steps` handles these.
         Drift::NoAddress(_)
@@ -243,7 +247,7 @@ fn plan_ip_config_steps(
         steps.push(Step::AddRoute(InterfaceRoute { dev: ifname.clone(), route }));
     }
     for step in steps_for_new_link {
-        if !is_step_needed(&step, record, drift, netns_state) {
+        if !is_step_needed_to_repair_drift(&step, record, drift, netns_state) {
             continue;
         }
         if let Step::AddRoute(new) = &step {
@@ -254,7 +258,7 @@ fn plan_ip_config_steps(
     Ok(steps)
 }
 
-fn is_step_needed(
+fn is_step_needed_to_repair_drift(
     step: &Step,
     record: &AttachmentRecord,
     drift: &[Drift],

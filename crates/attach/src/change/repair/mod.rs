@@ -30,7 +30,7 @@ use netpipe_host::bridge::host_paths::host_vlans;
 use netpipe_host::bridge::vlan_filtering;
 use netpipe_host::dns::bypass_guard;
 use netpipe_host::firewall_check;
-use netpipe_host::ownership::{self, AwaitedLink};
+use netpipe_host::ownership::{self, UnavailableForeignLink};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{Step, lease};
@@ -43,7 +43,7 @@ use recreate::recreate_link;
 /// How much a repair changes in a container with `NET_ADMIN`. In other targets, a repair always
 /// restores everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NetAdminRepairMode {
+pub enum NetAdminContainerRepairMode {
     /// Leave the container's configuration alone, apart from recreating a missing link: netpipe has
     /// already configured the link once, and the container may have changed it since.
     Skip,
@@ -54,7 +54,7 @@ pub enum NetAdminRepairMode {
     Restore,
 }
 
-impl NetAdminRepairMode {
+impl NetAdminContainerRepairMode {
     /// Returns the drift that a repair in this mode should fix.
     ///
     /// Also sets `is_self_managed` in the target's snapshot, which tells the planning functions to
@@ -77,7 +77,7 @@ impl NetAdminRepairMode {
         // `limited_drift` leaves out the changes of a container that manages its own network.
         let processes = open_target.resolved_target.container_processes();
         let netns_state = &mut open_target.netns_state;
-        let limited_drift = self_managed::find_drift_unless_self_managed(
+        let limited_drift = self_managed::find_drift_allowing_self_managed_config(
             ctx,
             processes.as_ref(),
             record,
@@ -102,7 +102,7 @@ impl NetAdminRepairMode {
             return Ok(limited_drift);
         }
 
-        all_drift.retain(|item| !is_left_to_container(item, dev));
+        all_drift.retain(|item| !is_drift_allowed_for_net_admin(item, dev));
         Ok(all_drift)
     }
 }
@@ -117,7 +117,7 @@ fn makes_link_unusable(drift: &Drift, dev: &IfName) -> bool {
 
 /// Returns whether the drift is a choice that a container which manages its own network may make:
 /// the MTU or MAC of the link `dev`, or its own default route.
-fn is_left_to_container(drift: &Drift, dev: &IfName) -> bool {
+fn is_drift_allowed_for_net_admin(drift: &Drift, dev: &IfName) -> bool {
     match drift {
         Drift::Mtu(name, ..) | Drift::Mac(name) => name == dev,
         Drift::DefaultRouteOverridden(_) => true,
@@ -138,22 +138,25 @@ pub fn repair_attachment(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    net_admin_mode: NetAdminRepairMode,
+    net_admin_mode: NetAdminContainerRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
     // First bring the record and the shared objects up to date, because the link depends on them.
-    let mut record = refresh_lists_and_services(ctx, open_target, record)?;
+    let mut record = refresh_access_lists_and_services(ctx, open_target, record)?;
     if record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) {
-        let fitted = mtu::save_refitted_mtus(ctx, &mut open_target.host_netlink, &record)?;
+        let fitted =
+            mtu::recompute_and_store_link_mtus(ctx, &mut open_target.host_netlink, &record)?;
         record = fitted.unwrap_or(record);
     }
     let record = &record;
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     repair_docker_dns_block(ctx, open_target, record)?;
 
-    let repair_result = repair_link_with_probes(ctx, open_target, record, records, net_admin_mode);
+    let repair_result =
+        repair_link_retrying_after_ip_probes(ctx, open_target, record, records, net_admin_mode);
     // The table names the link by its index, and is needed even if the link cannot be repaired.
     let current = repair_result.as_ref().ok().and_then(Option::as_ref);
-    let guard_result = repair_access_guard(ctx, open_target, current.unwrap_or(record));
+    let guard_result =
+        apply_access_lists_to_other_interfaces(ctx, open_target, current.unwrap_or(record));
     let repaired = repair_result?;
     guard_result?;
 
@@ -166,13 +169,13 @@ pub fn repair_attachment(
     Ok(repaired)
 }
 
-fn refresh_lists_and_services(
+fn refresh_access_lists_and_services(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let relabelled =
-        labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
+        labels::save_label_access_lists_if_recreated(ctx, open_target.resolved_target, record)?;
     let record = relabelled.unwrap_or_else(|| record.clone());
     if record.backend.is_some() {
         return backend::restore_lost_service_records(ctx, &record.owner);
@@ -201,7 +204,7 @@ fn repair_docker_dns_block(
 
 /// Applies the access lists to the container's other interfaces, if the link belongs in the target's
 /// current namespace.
-fn repair_access_guard(
+fn apply_access_lists_to_other_interfaces(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -209,15 +212,19 @@ fn repair_access_guard(
     if !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) {
         return Ok(());
     }
-    container_guard::sync_guard(ctx, &[(record, None)], &open_target.resolved_target.netns)
+    container_guard::sync_container_filter_table(
+        ctx,
+        &[(record, None)],
+        &open_target.resolved_target.netns,
+    )
 }
 
-fn repair_link_with_probes(
+fn repair_link_retrying_after_ip_probes(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    net_admin_mode: NetAdminRepairMode,
+    net_admin_mode: NetAdminContainerRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
     loop {
         let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
@@ -244,11 +251,11 @@ fn try_repair_once(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    net_admin_mode: NetAdminRepairMode,
+    net_admin_mode: NetAdminContainerRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
     let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
-    let drift = leave_foreign_link_alone(ctx, record, &host_side, drift)?;
+    let drift = exclude_drift_of_foreign_host_link(ctx, record, &host_side, drift)?;
     if drift.is_empty() {
         return Ok(None);
     }
@@ -273,7 +280,7 @@ fn try_repair_once(
     let bridge_lock = ctx.lock_bridge(&record.link)?;
     let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
-    let drift = leave_foreign_link_alone(ctx, record, &host_side, drift)?;
+    let drift = exclude_drift_of_foreign_host_link(ctx, record, &host_side, drift)?;
     if needs_new_link(record, &drift) {
         // The link was deleted while this process waited for the lock. A veth pair's ends are
         // deleted together, so recreate the whole link.
@@ -287,13 +294,13 @@ fn try_repair_once(
 
     let mut steps =
         plan_repair_steps(record, records, &drift, &host_side, &open_target.netns_state)?;
-    port_vlans::keep_unrequested_vlans(
+    port_vlans::add_admin_set_vlans_to_repair_steps(
         &mut open_target.host_netlink,
         record,
         &host_side,
         &mut steps,
     )?;
-    host_vlans::insert_before_filtering(ctx, &mut steps)?;
+    host_vlans::insert_host_vlan_steps_before_filtering(ctx, &mut steps)?;
     steps.extend(plan_peer_repair_steps(record, &drift, open_target)?);
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(bridge_lock);
@@ -301,7 +308,7 @@ fn try_repair_once(
 }
 
 /// Returns the drift that netpipe may repair. Fails while a foreign link is missing.
-fn leave_foreign_link_alone(
+fn exclude_drift_of_foreign_host_link(
     ctx: &Context,
     record: &AttachmentRecord,
     host_side: &HostSideState,
@@ -312,8 +319,8 @@ fn leave_foreign_link_alone(
     }
 
     match awaited_link::find(ctx, record, host_side)? {
-        Some(awaited @ AwaitedLink::Missing(_)) => return Err(awaited.to_error()),
-        Some(AwaitedLink::Down(name)) => {
+        Some(awaited @ UnavailableForeignLink::Missing(_)) => return Err(awaited.to_error()),
+        Some(UnavailableForeignLink::Down(name)) => {
             ctx.warn_once(format!("`{name}` is down"));
             drift.retain(|item| !matches!(item, Drift::Down(link) if *link == name));
         }
@@ -323,7 +330,7 @@ fn leave_foreign_link_alone(
     if let HostSideState::Bridge(side) = host_side
         && let Some(bridge) = &side.bridge
     {
-        ownership::note_link(ctx, bridge)?;
+        ownership::detect_and_save_link_owner(ctx, bridge)?;
     }
     Ok(drift)
 }
@@ -351,7 +358,7 @@ fn check_can_restore_vlan_filtering(
 
     let host = &mut open_target.host_netlink;
     let bridge = nic::resolve_recorded_attach_point(ctx, host, record)?;
-    vlan_filtering::check_can_restore(ctx, host, &bridge, record)?;
+    vlan_filtering::check_filtering_repair_or_set_ports_down(ctx, host, &bridge, record)?;
     Ok(())
 }
 
@@ -394,7 +401,7 @@ fn apply_repair_steps(
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
-    let mut displaced = displaced_config::collect_from_steps(record, steps);
+    let mut displaced = displaced_config::collect_settings_overwritten_by_steps(record, steps);
     // Save only other links' routes for the detach to restore. A route of this link that the repair
     // replaces is drift, and must not come back.
     displaced.routes.retain(|route| route.dev != record.owner.ifname);
@@ -444,7 +451,7 @@ fn reacquire_leases(
     }
 
     let mut request_steps =
-        lease::dynamic_address_request_steps(&record, &kinds, &open_target.netns_state);
-    dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut request_steps);
+        lease::plan_dhcp_or_slaac_requests(&record, &kinds, &open_target.netns_state);
+    dhcp::lease_fallback::let_dhcp_steps_reuse_recorded_leases(ctx, &record, &mut request_steps);
     dhcp::obtain_and_apply_leases(ctx, open_target, &record, &request_steps, None)
 }

@@ -10,7 +10,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::old_netns;
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_exec::Executor;
 use netpipe_plan::teardown;
 use netpipe_registry::record::AttachmentRecord;
@@ -73,10 +73,10 @@ fn choose_free_ifname(
 }
 
 fn delete_link_from_host(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let steps = teardown::detach_link_steps(record)?;
+    let steps = teardown::plan_removing_attachment_link(record)?;
     let mut host = ctx.open_host_netlink()?;
     let failed = Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps);
-    first_failed_step_error(failed)
+    fail_with_first_step_error(failed)
 }
 
 /// Returns whether the interface can be renamed, because netpipe chose its `ethN` name and nothing

@@ -10,7 +10,7 @@ use netpipe_sys::{bridge_vlan, link};
 
 /// Edits the `steps` of a repair, unless the attachment has requested VLANs of its own. `host_side`
 /// is the state of `record` before the repair.
-pub(super) fn keep_unrequested_vlans(
+pub(super) fn add_admin_set_vlans_to_repair_steps(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
     host_side: &HostSideState,
@@ -19,21 +19,21 @@ pub(super) fn keep_unrequested_vlans(
     match host_side {
         _ if record.vlan.is_some() => {}
         HostSideState::Ovs(side) => {
-            let vlans = side.find_administrators_vlans(record);
+            let vlans = side.find_manually_set_ovs_port_vlans(record);
             for step in steps {
                 if let (Step::Ovs(OvsStep::AddPort { port, .. }), Some(vlans)) = (step, &vlans) {
                     port.vlan = vlans.clone();
                 }
             }
         }
-        HostSideState::Bridge(side) => copy_vlans_of_linux_port(netlink, side, steps)?,
+        HostSideState::Bridge(side) => add_old_bridge_port_vlans_to_steps(netlink, side, steps)?,
         _ => {}
     }
     Ok(())
 }
 
 /// The kernel forgets a port's VLANs with the port, so this helps only while the old one exists.
-fn copy_vlans_of_linux_port(
+fn add_old_bridge_port_vlans_to_steps(
     netlink: &mut NetlinkSocket,
     side: &BridgeSideState,
     steps: &mut Vec<Step>,

@@ -56,7 +56,7 @@ fn resolve_and_check_attach_point(
 ) -> Result<AttachPoint> {
     let mut attach_point =
         nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
-    netpipe_host::ownership::admit_attach_point(ctx, &attach_point)?;
+    netpipe_host::ownership::save_link_owners_or_reject_if_awaited(ctx, &attach_point)?;
     nic::refresh_record_parent_and_mac(pending, &attach_point)?;
     mtu::choose_for_recreated_link(ctx, &mut open_target.host_netlink, &attach_point, pending)?;
     nic::validate_parent_and_load_shim(
@@ -66,7 +66,7 @@ fn resolve_and_check_attach_point(
         pending,
     )?;
     if record.vlan.is_some() {
-        vlan_filtering::check_can_restore(
+        vlan_filtering::check_filtering_repair_or_set_ports_down(
             ctx,
             &mut open_target.host_netlink,
             &attach_point,
@@ -83,9 +83,11 @@ fn add_missing_accept_rules_to_pending(
     pending: &mut AttachmentRecord,
 ) -> Result<Vec<BridgeAcceptRule>> {
     let rules = match attach_point {
-        AttachPoint::Bridge(bridge) => {
-            find_missing_bridge_accept_rules(record, bridge.name(), bridge.nf_call_flags())?
-        }
+        AttachPoint::Bridge(bridge) => find_missing_bridge_accept_rules(
+            record,
+            bridge.name(),
+            bridge.bridge_netfilter_call_flags(),
+        )?,
         _ => Vec::new(),
     };
 
@@ -97,18 +99,18 @@ fn add_missing_accept_rules_to_pending(
 
 /// Returns the steps that remove the remains of the link. A moved NIC is instead returned to the
 /// host immediately.
-fn start_teardown(
+fn plan_teardown_and_return_moved_nic(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::from_iter(ovs::delete_port_step(record));
+    let mut steps = Vec::from_iter(ovs::plan_deleting_ovs_port(record));
     match record.kind {
         LinkKind::Phys => physical_nic::return_nic_to_host(ctx, open_target, record, pending)?,
         _ => steps.push(teardown::delete_link_step(record)),
     }
-    steps.extend(port_security::delete_nft_table_step(record));
+    steps.extend(port_security::plan_deleting_port_security_table(record));
     Ok(steps)
 }
 
@@ -124,7 +126,7 @@ pub(super) fn recreate_link(
     let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
     inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
-    let mut steps = start_teardown(ctx, open_target, record, &mut pending)?;
+    let mut steps = plan_teardown_and_return_moved_nic(ctx, open_target, record, &mut pending)?;
     let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
 
     // In the same namespace, the old link may still be there with its addresses. Take it out of the
@@ -141,16 +143,24 @@ pub(super) fn recreate_link(
 
     let missing_rules = add_missing_accept_rules_to_pending(record, &attach_point, &mut pending)?;
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
-    steps.extend(start_peer_teardown(open_target, record)?);
+    steps.extend(plan_stale_veth_peer_teardown(open_target, record)?);
     steps.extend(plan_new_link(open_target, &pending, records, &attach_point, &missing_rules)?);
     let netlink = &mut open_target.host_netlink;
-    super::port_vlans::keep_unrequested_vlans(netlink, record, host_side, &mut steps)?;
-    host_vlans::insert_before_filtering(ctx, &mut steps)?;
+    super::port_vlans::add_admin_set_vlans_to_repair_steps(netlink, record, host_side, &mut steps)?;
+    host_vlans::insert_host_vlan_steps_before_filtering(ctx, &mut steps)?;
     // If the DHCP server does not answer, the new link may fall back on the recorded leases.
-    dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
+    dhcp::lease_fallback::let_dhcp_steps_reuse_recorded_leases(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, is_same_netns, &steps);
 
-    commit_new_link(ctx, open_target, record, &pending, &steps, bridge_lock, is_same_netns)
+    create_new_link_and_activate_record(
+        ctx,
+        open_target,
+        record,
+        &pending,
+        &steps,
+        bridge_lock,
+        is_same_netns,
+    )
 }
 
 /// `records` are all attachments of the target.
@@ -175,7 +185,7 @@ fn plan_new_link(
 
 /// Stores `pending` in place of `record`, runs the steps, and returns the active record. `same_netns`
 /// says whether both records are for the same namespace.
-fn commit_new_link(
+fn create_new_link_and_activate_record(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -189,7 +199,7 @@ fn commit_new_link(
         previous: Some(record),
         // Reserve the recorded addresses that the store no longer lists for this attachment. This
         // fails if another attachment has taken one meanwhile.
-        new_ips: ctx.registry()?.find_lost_addresses(pending)?,
+        new_ips: ctx.registry()?.find_recorded_ips_not_owned_in_store(pending)?,
     };
     if !same_netns {
         // Delete the link in the old namespace, which would otherwise answer for the same MAC and
@@ -208,7 +218,7 @@ fn commit_new_link(
     // Free the addresses that a change of the network has dropped.
     let freed = find_freed_addresses(record, pending);
     if !freed.is_empty() {
-        ctx.registry()?.free_addresses(&active, &freed)?;
+        ctx.registry()?.free_ips_no_longer_in_attachment(&active, &freed)?;
     }
     Ok(active)
 }
@@ -237,14 +247,18 @@ fn check_addresses_of_new_link(
 
     let netns_state = &open_target.netns_state;
     for address in &pending.addresses {
-        netns_state.check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
+        netns_state.reject_address_or_subnet_in_use(
+            *address,
+            &record.owner.ifname,
+            record.same_subnet,
+        )?;
     }
     Ok(())
 }
 
 /// Removes a veth pair's peer end from the peer's snapshot, and checks that its addresses are free.
 /// Returns the steps that delete the remains of that end.
-fn start_peer_teardown(
+fn plan_stale_veth_peer_teardown(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
@@ -256,7 +270,7 @@ fn start_peer_teardown(
     if let Some(peer) = &record.peer {
         peer_target.netns_state.remove_link(&peer.ifname);
         for address in &peer.addresses {
-            peer_target.netns_state.check_address_free(
+            peer_target.netns_state.reject_address_or_subnet_in_use(
                 *address,
                 &peer.ifname,
                 record.same_subnet,
@@ -275,7 +289,7 @@ fn add_displaced_config_to_record(
     same_netns: bool,
     steps: &[Step],
 ) {
-    pending.saved = displaced_config::collect_from_steps(pending, steps);
+    pending.saved = displaced_config::collect_settings_overwritten_by_steps(pending, steps);
     if same_netns {
         let newly_displaced = std::mem::take(&mut pending.saved);
         pending.saved =
@@ -300,7 +314,7 @@ fn build_record_for_current_netns(
 ) -> Result<AttachmentRecord> {
     let cookie = open_target.netns_state.cookie;
     let mut pending = record.clone();
-    derive_host_end_for_cookie(&mut pending, cookie)?;
+    set_host_end_name_and_mac_for_netns(&mut pending, cookie)?;
 
     // A pending record with `restoring` tells crash recovery that this is a repair, so that an
     // interruption removes the partial link but keeps the attachment.
@@ -321,8 +335,8 @@ fn build_record_for_current_netns(
 
 /// Derives the MAC of the host end, and its name unless the user chose one, from the new namespace's
 /// `cookie`. `record` must still have the old cookie.
-fn derive_host_end_for_cookie(record: &mut AttachmentRecord, cookie: u64) -> Result<()> {
-    if !record.kind.has_host_end() {
+fn set_host_end_name_and_mac_for_netns(record: &mut AttachmentRecord, cookie: u64) -> Result<()> {
+    if !record.kind.is_kind_with_veth_end_on_host() {
         return Ok(());
     }
 
@@ -375,6 +389,6 @@ fn reset_state_of_previous_run(
     // Clear the container details that the discovery API shows: they describe an earlier run or
     // another container. The agent writes new ones.
     pending.listing = None;
-    health::set_initial_status(ctx, open_target.resolved_target, pending);
+    health::set_initial_backend_health(ctx, open_target.resolved_target, pending);
     Ok(())
 }

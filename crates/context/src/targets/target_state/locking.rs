@@ -24,9 +24,9 @@ pub fn query_both_ends_before_locking(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<TargetState> {
-    // `peer_view` describes the same veth pair from the peer's side. The peer is queried only to
+    // `attachment_seen_from_veth_peer` describes the same veth pair from the peer's side. The peer is queried only to
     // cache the engine's answer.
-    if let Some(peer) = record.peer_view() {
+    if let Some(peer) = record.attachment_seen_from_veth_peer() {
         query_for_record(ctx, &peer)?;
     }
     query_for_record(ctx, record)
@@ -56,7 +56,7 @@ pub fn query_and_lock_attachment(
             | TargetState::Recreated(resolved_target) => resolved_target.still_has_same_netns(),
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
-        if is_state_current && has_same_ends(&record, &expected) {
+        if is_state_current && have_same_target_netns_and_peer(&record, &expected) {
             return Ok(Some(LockedAttachment { record, target_state, locks }));
         }
 
@@ -65,7 +65,7 @@ pub fn query_and_lock_attachment(
     }
 }
 
-fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+fn have_same_target_netns_and_peer(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
     let a_peer = a.peer.as_ref().map(|peer| &peer.target);
     let b_peer = b.peer.as_ref().map(|peer| &peer.target);
     a.container == b.container

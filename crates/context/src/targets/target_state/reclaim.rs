@@ -1,6 +1,6 @@
 //! Decides whether a target is so certainly gone that others may take its addresses and ports.
 
-use super::{TargetState, host_end_exists, query_for_record};
+use super::{TargetState, host_veth_end_exists, query_for_record};
 use crate::Context;
 use netpipe_base::Result;
 use netpipe_registry::record::AttachmentRecord;
@@ -67,18 +67,18 @@ fn is_target_provably_gone(
             // An engine's call may not see the namespace's path, so the only proof is that the host
             // end has disappeared. That proof is accepted only for a port of a bridge.
             let is_bridge_port = matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs);
-            Ok(is_bridge_port && !host_end_exists(ctx, record)?)
+            Ok(is_bridge_port && !host_veth_end_exists(ctx, record)?)
         }
-        _ => Ok(ctx.find_netns_path(record.netns_cookie).is_none()),
+        _ => Ok(ctx.find_netns_path_by_cookie(record.netns_cookie).is_none()),
     }
 }
 
 fn is_removed_containers_netns_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     // A hook may not see the sandbox of another engine's container, so require that the host end
     // has disappeared.
-    let is_in_hook = ctx.origin.blocks_engine_api();
+    let is_in_hook = ctx.origin.is_engine_api_blocked_by_hook();
     if record.sandbox.is_some() && is_in_hook {
-        return Ok(!host_end_exists(ctx, record)?);
+        return Ok(!host_veth_end_exists(ctx, record)?);
     }
     Ok(true)
 }

@@ -29,7 +29,7 @@ pub(super) struct UnresponsiveServers {
 }
 
 impl UnresponsiveServers {
-    fn expire_and_check(&self, server: UpstreamServer<'_>) -> bool {
+    fn prune_and_check_server_unresponsive(&self, server: UpstreamServer<'_>) -> bool {
         let mut marked_at = lock_ignoring_poison(&self.marked_at);
         marked_at.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
         server.netns.is_none() && marked_at.contains_key(&server.address)
@@ -92,7 +92,7 @@ impl ForwardingAttempt<'_> {
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
             let (&first, later_servers) = servers.split_first()?;
-            let waits = self.choose_waits(first);
+            let waits = self.choose_head_start_and_deadline(first);
             let mut first_query = pin!(self.query_server(first));
             // This future sends nothing until it is polled.
             let mut later_query = self.query_servers_staggered(later_servers);
@@ -116,18 +116,18 @@ impl ForwardingAttempt<'_> {
                     choose_better_response(response, later_query.await)
                 }
                 RaceWinner::LaterServers(response) => {
-                    self.wait_for_overtaken_server(first, first_query, waits.deadline, response)
+                    self.await_slower_preferred_server(first, first_query, waits.deadline, response)
                         .await
                 }
             }
         })
     }
 
-    fn choose_waits(&self, server: UpstreamServer<'_>) -> ServerWaits {
+    fn choose_head_start_and_deadline(&self, server: UpstreamServer<'_>) -> ServerWaits {
         // A server is cut off if queries to it are probably dropped: any server behind a tenant's
         // exit, or a netns server while Docker cannot reach its own upstream.
         let is_cut_off = self.uses_exit || (self.is_docker_cut_off && server.netns.is_some());
-        if is_cut_off || self.forwarder.unresponsive.expire_and_check(server) {
+        if is_cut_off || self.forwarder.unresponsive.prune_and_check_server_unresponsive(server) {
             let already_expired = Instant::now();
             return ServerWaits { head_start: UNRESPONSIVE_SERVER_WAIT, deadline: already_expired };
         }
@@ -141,7 +141,7 @@ impl ForwardingAttempt<'_> {
 
     /// Returns the best response when the later servers have finished before `server`, whose query
     /// is still running.
-    async fn wait_for_overtaken_server(
+    async fn await_slower_preferred_server(
         &self,
         server: UpstreamServer<'_>,
         running_query: impl Future<Output = Option<UpstreamResponse>>,
@@ -177,7 +177,7 @@ impl ForwardingAttempt<'_> {
     ///
     /// Without netpipe, the client would have queried that server. The wait is short, because that
     /// server answers for its own names at once.
-    pub(super) async fn fall_back_to_colocated_server(
+    pub(super) async fn fall_back_to_other_dns_on_bridge_ip(
         &self,
         response: Option<UpstreamResponse>,
         bridge_address: IpAddr,

@@ -16,7 +16,7 @@ use netpipe_sys::lock::{self, PidFileLock};
 const MAX_SKIPPED_ADDRESSES: usize = 256;
 
 /// Lets the next probe also cover what `count` requests will take from the pool.
-pub fn expect_free_addresses(
+pub fn add_free_pool_ips_to_next_probe(
     ctx: &Context,
     segment: &ProbeSegment,
     pool: &AddressPool<'_>,
@@ -52,7 +52,7 @@ impl Drop for AddressLockScope<'_> {
 
 /// Chooses in each subnet the first free address that no other process is probing, and keeps to that
 /// choice while it is free. Passes over one address for each of the `lost_races`.
-pub fn lock_free_addresses(
+pub fn choose_and_lock_free_ip_per_subnet(
     ctx: &Context,
     segment: &ProbeSegment,
     pool: &AddressPool<'_>,
@@ -62,14 +62,14 @@ pub fn lock_free_addresses(
     for mut free in pool.list_free_addresses(&ctx.registry()?, MAX_SKIPPED_ADDRESSES)? {
         let skipped_count = lost_races as usize % free.len();
         free.rotate_left(skipped_count);
-        let locked = lock_first_address(ctx, segment, &free);
+        let locked = lock_first_unlocked_candidate_ip(ctx, segment, &free);
         // The locks only save time: the reservation in the store decides who gets an address.
         chosen.extend(locked.or(free.first().copied()));
     }
     Ok(chosen)
 }
 
-fn lock_first_address(
+fn lock_first_unlocked_candidate_ip(
     ctx: &Context,
     segment: &ProbeSegment,
     free: &[IpNetwork],

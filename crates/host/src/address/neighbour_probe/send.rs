@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use super::{is_probed_from_ports, wait_for_link};
-use crate::address::probe_segment::{VlanOutlet, list_vlan_outlets};
+use super::{must_probe_vlan_through_bridge_ports, wait_until_host_link_runs};
+use crate::address::probe_segment::{VlanEgressLink, list_egress_links_for_vlan_probe};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::address_probes::{
@@ -54,10 +54,10 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     }
 
     let expected = ctx.probes.expected.borrow();
-    add_expected_addresses(ctx, &expected, &mut by_segment);
+    add_candidate_ips_to_segment_probes(ctx, &expected, &mut by_segment);
 
-    let probes = run_side_by_side(ctx, by_segment.into_values())?;
-    let silent = Vec::from_iter(probes.iter().flat_map(SegmentProbe::list_silent));
+    let probes = run_segment_probes_concurrently(ctx, by_segment.into_values())?;
+    let silent = Vec::from_iter(probes.iter().flat_map(SegmentProbe::list_ips_without_reply));
     tracing::debug!(?silent, "waited for probes");
     for probe in &probes {
         probe.store_answers(ctx);
@@ -68,7 +68,7 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-fn add_expected_addresses<'a>(
+fn add_candidate_ips_to_segment_probes<'a>(
     ctx: &Context,
     expected: &'a [ExpectedAddresses],
     by_segment: &mut BTreeMap<ProbeSegmentId, SegmentProbe<'a>>,
@@ -80,7 +80,7 @@ fn add_expected_addresses<'a>(
         } else if by_segment.len() < MAX_SEGMENTS_PER_WAIT {
             let mut probe = SegmentProbe::new(ctx, &addresses.segment);
             probe.expected.push(addresses);
-            if !probe.list_unanswered(0).is_empty() {
+            if !probe.list_ips_still_to_probe(0).is_empty() {
                 by_segment.insert(id, probe);
             }
         }
@@ -89,7 +89,7 @@ fn add_expected_addresses<'a>(
 
 /// Returns the probes that have finished. One that no request needs yet may fail: the request that
 /// does need it repeats it.
-fn run_side_by_side<'a>(
+fn run_segment_probes_concurrently<'a>(
     ctx: &Context,
     probes: impl Iterator<Item = SegmentProbe<'a>>,
 ) -> Result<Vec<SegmentProbe<'a>>> {
@@ -155,7 +155,7 @@ impl<'a> SegmentProbe<'a> {
             segment,
             needed: BTreeSet::new(),
             expected: Vec::new(),
-            earlier_answers: ctx.probes.answers_on_segment(segment.id()),
+            earlier_answers: ctx.probes.probed_ip_owners_on_segment(segment.id()),
             answers: BTreeMap::new(),
             used_sockets: Vec::new(),
         }
@@ -163,7 +163,7 @@ impl<'a> SegmentProbe<'a> {
 
     /// Lists the addresses that are still to probe, with `spare_count` more of each set of
     /// candidates than its requests take.
-    fn list_unanswered(&self, spare_count: usize) -> Vec<IpAddr> {
+    fn list_ips_still_to_probe(&self, spare_count: usize) -> Vec<IpAddr> {
         let answer = |ip: &IpAddr| self.answers.get(ip).or(self.earlier_answers.get(ip));
         let mut ips = self.needed.clone();
         ips.retain(|ip| !self.answers.contains_key(ip));
@@ -181,7 +181,7 @@ impl<'a> SegmentProbe<'a> {
 
     fn run(&mut self, sender: &ProbeSender, interrupt: &Interrupt) -> Result<()> {
         self.skip_promptly_answered_candidates(sender, interrupt)?;
-        let ips = self.list_unanswered(0);
+        let ips = self.list_ips_still_to_probe(0);
         if ips.is_empty() {
             return Ok(());
         }
@@ -218,7 +218,7 @@ impl<'a> SegmentProbe<'a> {
         }
 
         loop {
-            let ips = self.list_unanswered(self.answers.len());
+            let ips = self.list_ips_still_to_probe(self.answers.len());
             if ips.is_empty() || !self.ask(sender, &ips, PROMPT_REPLY_TIMEOUT, interrupt)? {
                 return Ok(());
             }
@@ -235,7 +235,7 @@ impl<'a> SegmentProbe<'a> {
     ) -> Result<bool> {
         let replies = match sender {
             ProbeSender::Link { source, .. } => {
-                arp_probe::probe_addresses_for(timeout, *source, ips, interrupt)?
+                arp_probe::probe_ips_in_use_with_timeout(timeout, *source, ips, interrupt)?
             }
             ProbeSender::Vlan(outlets) => {
                 let egresses = outlets.iter().map(|outlet| outlet.as_probe_egress(self.segment));
@@ -250,7 +250,7 @@ impl<'a> SegmentProbe<'a> {
         Ok(!replies.responders.is_empty())
     }
 
-    fn list_silent(&self) -> Vec<IpAddr> {
+    fn list_ips_without_reply(&self) -> Vec<IpAddr> {
         let silent = self.answers.iter().filter(|(_, owner)| owner.is_none());
         silent.map(|(ip, _)| *ip).collect()
     }
@@ -276,7 +276,7 @@ enum ProbeSender {
         /// The gateway of the host's default route over the link.
         router: Option<IpAddr>,
     },
-    Vlan(Vec<VlanOutlet>),
+    Vlan(Vec<VlanEgressLink>),
 }
 
 impl ProbeSender {
@@ -287,11 +287,11 @@ impl ProbeSender {
         routes: &[Route],
     ) -> Result<Self> {
         let link = &segment.link;
-        if !is_probed_from_ports(segment) {
-            wait_for_link(ctx, netlink, &link.name.parse()?)?;
+        if !must_probe_vlan_through_bridge_ports(segment) {
+            wait_until_host_link_runs(ctx, netlink, &link.name.parse()?)?;
         }
         let (None, Some(mac)) = (segment.vlan, link.mac) else {
-            return list_vlan_outlets(ctx, segment).map(Self::Vlan);
+            return list_egress_links_for_vlan_probe(ctx, segment).map(Self::Vlan);
         };
 
         let mut routes = routes.iter();

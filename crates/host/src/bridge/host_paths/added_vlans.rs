@@ -19,7 +19,7 @@ use netpipe_sys::bridge_vlan::PortVlanMembership;
 use netpipe_sys::link::Link;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AddedVlans {
+pub(crate) struct VlansAutoAddedForHost {
     boot_id: String,
     host_cookie: u64,
     bridge_index: u32,
@@ -29,7 +29,7 @@ pub(crate) struct AddedVlans {
     pub(super) needed_by_host: VlanSet,
 }
 
-impl AddedVlans {
+impl VlansAutoAddedForHost {
     /// A damaged note counts as empty, which leaves the VLANs in place.
     pub(super) fn read(ctx: &Context, bridge: &Link) -> Result<Self> {
         let empty = Self {
@@ -39,7 +39,7 @@ impl AddedVlans {
             by_port: BTreeMap::new(),
             needed_by_host: VlanSet::default(),
         };
-        let path = note_dir(ctx).join(&bridge.name);
+        let path = added_vlans_state_dir(ctx).join(&bridge.name);
         let content = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
         let note = content.and_then(|content| serde_json::from_slice::<Self>(&content).ok());
         let Some(note) = note else {
@@ -55,7 +55,10 @@ impl AddedVlans {
     }
 
     /// Leaves out the VLANs that the user has since asked for with `vlan add`.
-    pub(crate) fn read_unrecorded(ctx: &Context, bridge: &Link) -> Result<Self> {
+    pub(crate) fn read_auto_added_vlans_not_in_record(
+        ctx: &Context,
+        bridge: &Link,
+    ) -> Result<Self> {
         let mut note = Self::read(ctx, bridge)?;
         let record = bridge_record::find(ctx, &bridge.name.parse()?)?;
         for recorded in record.iter().flat_map(|record| &record.port_vlans) {
@@ -89,7 +92,7 @@ impl AddedVlans {
     }
 
     fn write(&self, ctx: &Context, bridge: &Link) -> Result<()> {
-        let directory = note_dir(ctx);
+        let directory = added_vlans_state_dir(ctx);
         file::create_private_dir(&directory).or_file_error("create", &directory)?;
         let path = directory.join(&bridge.name);
         let content = serde_json::json!(self).to_string();
@@ -103,12 +106,16 @@ impl AddedVlans {
 }
 
 /// Notes what `steps` are about to add. The caller holds the bridge's lock.
-pub(super) fn note_additions(ctx: &Context, bridge: &Link, steps: &[Step]) -> Result<()> {
-    if !ownership::may_write_notes(ctx) {
+pub(super) fn save_vlans_about_to_be_added(
+    ctx: &Context,
+    bridge: &Link,
+    steps: &[Step],
+) -> Result<()> {
+    if !ownership::may_write_state_files(ctx) {
         return Ok(());
     }
 
-    let old_note = AddedVlans::read(ctx, bridge)?;
+    let old_note = VlansAutoAddedForHost::read(ctx, bridge)?;
     let mut note = old_note.clone();
     if !is_filtering_for_attachments(ctx, &bridge.name.parse()?)? {
         note.by_port.clear();
@@ -140,6 +147,6 @@ pub(crate) fn is_filtering_for_attachments(ctx: &Context, bridge: &IfName) -> Re
     Ok(!attachments.is_empty())
 }
 
-fn note_dir(ctx: &Context) -> PathBuf {
+fn added_vlans_state_dir(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("added-vlans")
 }

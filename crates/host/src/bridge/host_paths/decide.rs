@@ -1,13 +1,13 @@
 //! Decides whether steps would cut the host off, by comparing the paths of its frames before and after them.
 //!
 //! An address or route must keep one of the paths that it relies on. Whatever netpipe was asked to add may be
-//! taken away again, unless a route or a lease has come to depend on it. Start at `HostNetwork::guard_steps`.
+//! taken away again, unless a route or a lease has come to depend on it. Start at `HostNetworkModel::guard_steps`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::interfaces::{FramePath, HostInterface, InterfaceRole};
-use super::simulate::{HostIpConfigEntry, HostNetwork};
+use super::simulate::{HostIpConfigEntry, HostNetworkModel};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, VlanStep};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
@@ -16,7 +16,7 @@ const LIVE_NIC_RANK: u8 = 0;
 
 /// An address or route that would stop working.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HostCutOff {
+pub struct PredictedConnectivityLoss {
     pub address: HostIpConfigEntry,
     /// The paths that it relies on now.
     pub paths: Vec<FramePath>,
@@ -35,31 +35,40 @@ struct Dependency<'a> {
     is_ambiguous: bool,
 }
 
-impl HostNetwork {
+impl HostNetworkModel {
     /// Returns `steps`, together with those that keep the neighbours' ARP entries for the host valid.
     ///
     /// # Errors
     /// Returns the first address or route that the steps would cut off.
-    pub fn guard_steps(&self, steps: Vec<Step>) -> Result<Vec<Step>, Box<HostCutOff>> {
+    pub fn guard_steps(
+        &self,
+        steps: Vec<Step>,
+    ) -> Result<Vec<Step>, Box<PredictedConnectivityLoss>> {
         let mut dependencies = Vec::new();
         for (position, address) in self.addresses.iter().enumerate() {
             dependencies.extend(
-                address.as_ref().and_then(|address| self.find_dependency(position, address)),
+                address
+                    .as_ref()
+                    .and_then(|address| self.find_paths_that_host_ip_relies_on(position, address)),
             );
         }
 
         let after = self.simulate_steps(&steps);
         for dependency in &dependencies {
-            if self.is_kept(dependency, &after, &steps) {
+            if self.host_ip_stays_reachable_after_steps(dependency, &after, &steps) {
                 continue;
             }
             let is_kept_before = |end: &usize| {
                 let earlier = &steps[..*end];
-                self.is_kept(dependency, &self.simulate_steps(earlier), earlier)
+                self.host_ip_stays_reachable_after_steps(
+                    dependency,
+                    &self.simulate_steps(earlier),
+                    earlier,
+                )
             };
             let culprit = (0..steps.len()).rev().find(is_kept_before);
             if let Some(step) = culprit.and_then(|position| steps.get(position)) {
-                return Err(Box::new(HostCutOff {
+                return Err(Box::new(PredictedConnectivityLoss {
                     address: dependency.address.clone(),
                     paths: dependency.paths.clone(),
                     step: step.clone(),
@@ -70,7 +79,7 @@ impl HostNetwork {
         let mut guarded = Vec::new();
         for step in steps {
             guarded.extend(self.plan_mac_pinning(&step, &dependencies));
-            let announcements = self.plan_announcements(&step, &dependencies);
+            let announcements = self.plan_announcing_inherited_bridge_mac(&step, &dependencies);
             guarded.push(step);
             guarded.extend(announcements);
         }
@@ -78,7 +87,7 @@ impl HostNetwork {
     }
 
     /// Returns `None` if the address or route needs no protection, or leads to no other machine.
-    fn find_dependency<'a>(
+    fn find_paths_that_host_ip_relies_on<'a>(
         &self,
         position: usize,
         address: &'a HostIpConfigEntry,
@@ -93,9 +102,9 @@ impl HostNetwork {
         };
         let (guest_paths, mut paths): (Vec<_>, Vec<_>) = self
             .interfaces
-            .list_paths(&address.link)
+            .list_frame_paths_from_link(&address.link)
             .into_iter()
-            .partition(|path| self.ends_at_guest(path));
+            .partition(|path| self.path_ends_at_container_or_vm(path));
         let is_gateway_outside = paths.iter().any(leads_to_gateway);
         let is_gateway_a_guest = !is_gateway_outside && guest_paths.iter().any(leads_to_gateway);
         let is_vital = address.is_vital && !is_gateway_a_guest;
@@ -103,8 +112,8 @@ impl HostNetwork {
         if is_gateway_outside {
             paths.retain(leads_to_gateway);
         }
-        let best_rank = paths.iter().map(|path| self.rank_exit(path)).min()?;
-        paths.retain(|path| self.rank_exit(path) == best_rank);
+        let best_rank = paths.iter().map(|path| self.rank_egress_by_likely_host_use(path)).min()?;
+        paths.retain(|path| self.rank_egress_by_likely_host_use(path) == best_rank);
 
         (is_vital || !address.is_requested).then_some(Dependency {
             position,
@@ -115,18 +124,18 @@ impl HostNetwork {
         })
     }
 
-    fn exit_of(&self, path: &FramePath) -> Option<&HostInterface> {
+    fn egress_interface_of_path(&self, path: &FramePath) -> Option<&HostInterface> {
         self.interfaces.get(&path.exit.link)
     }
 
-    fn ends_at_guest(&self, path: &FramePath) -> bool {
-        self.exit_of(path).is_some_and(|exit| exit.role == InterfaceRole::Guest)
+    fn path_ends_at_container_or_vm(&self, path: &FramePath) -> bool {
+        self.egress_interface_of_path(path).is_some_and(|exit| exit.role == InterfaceRole::Guest)
     }
 
     /// Orders exits by how likely the host relies on them, the likeliest first. A tunnel is no substitute for a
     /// NIC, over which it may itself run, even while that has no carrier.
-    fn rank_exit(&self, path: &FramePath) -> u8 {
-        match self.exit_of(path) {
+    fn rank_egress_by_likely_host_use(&self, path: &FramePath) -> u8 {
+        match self.egress_interface_of_path(path) {
             Some(exit) if exit.role == InterfaceRole::Tunnel => 2,
             Some(exit) if exit.has_carrier => LIVE_NIC_RANK,
             _ => 1,
@@ -134,19 +143,24 @@ impl HostNetwork {
     }
 
     /// Returns whether the dependency is still served in `after`, the result of `steps`.
-    fn is_kept(&self, dependency: &Dependency<'_>, after: &Self, steps: &[Step]) -> bool {
+    fn host_ip_stays_reachable_after_steps(
+        &self,
+        dependency: &Dependency<'_>,
+        after: &Self,
+        steps: &[Step],
+    ) -> bool {
         let Some(Some(address)) = after.addresses.get(dependency.position) else {
             let link = self.interfaces.get(&dependency.address.link);
             return !dependency.is_vital && link.is_some_and(|link| link.is_created_by_netpipe);
         };
-        let paths_after = after.interfaces.list_paths(&address.link);
+        let paths_after = after.interfaces.list_frame_paths_from_link(&address.link);
 
         // The bridge and a guest were put into this VLAN on purpose, and the uplink was not.
         let starts_filtering =
             |step: &Step| matches!(step, Step::Vlan(VlanStep::SetFiltering { on: true, .. }));
         if !dependency.is_vital
             && steps.iter().any(starts_filtering)
-            && paths_after.iter().any(|path| after.ends_at_guest(path))
+            && paths_after.iter().any(|path| after.path_ends_at_container_or_vm(path))
         {
             return true;
         }
@@ -165,8 +179,10 @@ impl HostNetwork {
     }
 
     fn is_own_tunnel_removed(&self, path: &FramePath, after: &Self) -> bool {
-        self.exit_of(path).is_some_and(|exit| {
-            let has_left = after.exit_of(path).is_none_or(|later| later.master != exit.master);
+        self.egress_interface_of_path(path).is_some_and(|exit| {
+            let has_left = after
+                .egress_interface_of_path(path)
+                .is_none_or(|later| later.master != exit.master);
             exit.role == InterfaceRole::Tunnel && exit.is_created_by_netpipe && has_left
         })
     }
@@ -182,7 +198,7 @@ impl HostNetwork {
         };
         let bridge_name = master.as_ref().or(before.as_ref())?;
         let bridge = self.interfaces.get(bridge_name.as_str())?;
-        let mac = bridge.mac.filter(|mac| !mac.has_bridge_port_prefix())?;
+        let mac = bridge.mac.filter(|mac| !mac.is_in_bridge_port_mac_range())?;
         let port_mac = self.interfaces.get(name.as_str())?.mac?;
 
         let mut ports = self.interfaces.ports_of(bridge_name.as_str());
@@ -201,7 +217,11 @@ impl HostNetwork {
 
     /// Plans announcing the addresses of the upper interfaces that inherit the MAC which `step` gives a bridge
     /// (`vlan_dev_inherit_address` in net/8021q/vlan_dev.c).
-    fn plan_announcements(&self, step: &Step, dependencies: &[Dependency<'_>]) -> Vec<Step> {
+    fn plan_announcing_inherited_bridge_mac(
+        &self,
+        step: &Step,
+        dependencies: &[Dependency<'_>],
+    ) -> Vec<Step> {
         let (Step::Lan(HostIpConfigStep::SetMac { name, mac, .. })
         | Step::Ovs(OvsStep::SetBridge { name, setting: OvsBridgeSetting::Mac(mac), .. })) = step
         else {

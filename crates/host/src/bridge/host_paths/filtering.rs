@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::gateway_ports::are_gateways_silent;
+use super::gateway_ports::gateways_fail_to_answer_probe;
 use super::interfaces::{HostInterface, InterfaceRole};
-use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
-use super::{guard_or_refuse, host_vlans, read, refusal};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetworkModel};
+use super::{add_protective_steps_or_refuse_cut_off, host_vlans, read, refusal};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
@@ -20,44 +20,52 @@ pub fn check_vlan_filtering(
     bridge: &IfName,
     earlier: &[Step],
 ) -> Result<()> {
-    if lacks_filtering(netlink, bridge)? {
+    if kernel_lacks_vlan_filtering_support(netlink, bridge)? {
         return Ok(());
     }
     let mut steps = earlier.to_vec();
-    steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge)));
-    guard_or_refuse(&read_with_awaited_addresses(netlink)?, steps).map(drop)
+    steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(bridge)));
+    add_protective_steps_or_refuse_cut_off(
+        &read_network_assuming_vlan_links_get_ips(netlink)?,
+        steps,
+    )
+    .map(drop)
 }
 
 /// On such a kernel, the step that turns filtering on reports the true reason.
-fn lacks_filtering(netlink: &mut NetlinkSocket, bridge: &IfName) -> Result<bool> {
+fn kernel_lacks_vlan_filtering_support(
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+) -> Result<bool> {
     Ok(links::find(netlink, bridge)?.is_some_and(|link| !link.supports_vlan_filtering))
 }
 
-/// Works like [`check_vlan_filtering`], for steps that will pass [`host_vlans::insert_before_filtering`].
-pub(crate) fn check_filtering_with_host_vlans(
+/// Works like [`check_vlan_filtering`], for steps that will pass [`host_vlans::insert_host_vlan_steps_before_filtering`].
+pub(crate) fn check_vlan_filtering_keeps_host_online(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
 ) -> Result<()> {
-    let additions =
-        read::read_without_records(netlink)?.plan_host_vlans(bridge, &VlanEdits::default());
+    let additions = read::read_host_network_from_kernel_only(netlink)?
+        .plan_host_vlans(bridge, &VlanEdits::default());
     check_vlan_filtering(netlink, bridge, &additions)
 }
 
-/// Works like [`check_filtering_with_host_vlans`], for a repair. Before it refuses, it calls [`suspend_vlan_ports`].
-pub(crate) fn check_filtering_repair(
+/// Works like [`check_vlan_filtering_keeps_host_online`], for a repair. Before it refuses, it calls [`set_own_vlan_ports_down`].
+pub(crate) fn set_ports_down_if_filtering_cuts_host_off(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
 ) -> Result<()> {
-    if lacks_filtering(netlink, bridge)? {
+    if kernel_lacks_vlan_filtering_support(netlink, bridge)? {
         return Ok(());
     }
-    let network = read_with_awaited_addresses(netlink)?;
-    let mut steps = network.plan_host_vlans(bridge, &host_vlans::read_recorded_edits(ctx, bridge)?);
-    steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge)));
-    match guard_with_returning_ports(ctx, network, bridge, &steps) {
+    let network = read_network_assuming_vlan_links_get_ips(netlink)?;
+    let mut steps = network
+        .plan_host_vlans(bridge, &host_vlans::read_recorded_vlan_edits_of_bridge(ctx, bridge)?);
+    steps.push(Step::Vlan(VlanStep::build_enable_vlan_filtering_step(bridge)));
+    match guard_steps_assuming_recorded_ports(ctx, network, bridge, &steps) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            suspend_vlan_ports(ctx, netlink, bridge)?;
+            set_own_vlan_ports_down(ctx, netlink, bridge)?;
             Err(error
                 .with_hint(format!("until then, the ports in the VLANs of `{bridge}` stay down")))
         }
@@ -66,8 +74,10 @@ pub(crate) fn check_filtering_repair(
 }
 
 /// During a boot, a repair may run before the network manager has given its VLAN interfaces their addresses.
-fn read_with_awaited_addresses(netlink: &mut NetlinkSocket) -> Result<HostNetwork> {
-    let mut network = read::read_without_records(netlink)?;
+fn read_network_assuming_vlan_links_get_ips(
+    netlink: &mut NetlinkSocket,
+) -> Result<HostNetworkModel> {
+    let mut network = read::read_host_network_from_kernel_only(netlink)?;
     for (name, interface) in &network.interfaces.0 {
         let is_vlan = matches!(interface.role, InterfaceRole::Vlan { .. });
         if is_vlan && !interface.is_created_by_netpipe {
@@ -87,9 +97,9 @@ fn read_with_awaited_addresses(netlink: &mut NetlinkSocket) -> Result<HostNetwor
 
 /// Guards a repair's `steps`, which turn filtering on. The recorded ports count as present: they may be why the host
 /// is in a VLAN that the uplink lacks, and they cannot return before filtering does.
-pub(super) fn guard_with_returning_ports(
+pub(super) fn guard_steps_assuming_recorded_ports(
     ctx: &Context,
-    mut network: HostNetwork,
+    mut network: HostNetworkModel,
     bridge: &IfName,
     steps: &[Step],
 ) -> Result<Vec<Step>> {
@@ -118,7 +128,7 @@ pub(super) fn guard_with_returning_ports(
         let may_return = address.is_vital
             && address.gateway_ports.is_empty()
             && links::find(&mut ctx.open_host_netlink()?, &address.link.parse()?)?
-                .is_some_and(|link| are_gateways_silent(&link, address, &ctx.interrupt));
+                .is_some_and(|link| gateways_fail_to_answer_probe(&link, address, &ctx.interrupt));
         if !may_return {
             return Err(refusal::cut_off_error(&network, &cut_off));
         }
@@ -132,28 +142,28 @@ pub(super) fn guard_with_returning_ports(
 
 /// Sets down netpipe's ports in the VLANs of a bridge that does not filter, because they would all hear each other.
 /// Their repairs set them up again once it filters.
-pub(crate) fn suspend_vlan_ports(
+pub(crate) fn set_own_vlan_ports_down(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
 ) -> Result<()> {
-    let network = read::read_without_records(netlink)?;
+    let network = read::read_host_network_from_kernel_only(netlink)?;
     let Some(link) = links::find(netlink, bridge)?.filter(|link| !link.vlan_filtering) else {
         return Ok(());
     };
 
     let default_vlans = PortVlans::from_default_pvid(link.default_pvid);
     let mut steps = Vec::new();
-    for port in network.list_ports_to_suspend(bridge.as_str(), &default_vlans) {
+    for port in network.list_vlan_ports_safe_to_set_down(bridge.as_str(), &default_vlans) {
         let name = port.parse()?;
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
     }
     run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
-impl HostNetwork {
+impl HostNetworkModel {
     /// Leaves out the ports that the host may need: its own, that of a gateway, and a tunnel in one of its VLANs.
-    fn list_ports_to_suspend<'a>(
+    fn list_vlan_ports_safe_to_set_down<'a>(
         &'a self,
         bridge: &'a str,
         default_vlans: &PortVlans,
@@ -197,7 +207,7 @@ pub(crate) fn list_uplinked_host_vlans(
     let mut uplinked = VlanSet::default();
     let mut tunnelled = VlanSet::default();
     for link in host_links.iter().filter(|link| link.vlan.is_some()) {
-        for path in interfaces.list_paths(&link.name) {
+        for path in interfaces.list_frame_paths_from_link(&link.name) {
             if let Some(hop) = path.via.iter().find(|hop| hop.link == bridge)
                 && let Some((vlan, _)) = hop.tags.first()
                 && let Some(exit) = interfaces.get(&path.exit.link)

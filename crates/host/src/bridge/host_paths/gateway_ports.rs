@@ -28,7 +28,7 @@ pub(super) struct OvsBridges {
 
 /// Returns whether the gateways of an address were asked for on its link, and none has answered. An answer also makes
 /// bridges and tunnels learn the gateway's MAC.
-pub(super) fn are_gateways_silent(
+pub(super) fn gateways_fail_to_answer_probe(
     link: &Link,
     address: &HostIpConfigEntry,
     interrupt: &Interrupt,
@@ -83,20 +83,24 @@ pub(super) struct GatewayPortReader<'a> {
 }
 
 impl GatewayPortReader<'_> {
-    pub fn find_ports(&mut self, link: &Link, routes: &[&RawRoute]) -> Result<Vec<String>> {
+    pub fn find_or_probe_ports_leading_to_gateways(
+        &mut self,
+        link: &Link,
+        routes: &[&RawRoute],
+    ) -> Result<Vec<String>> {
         let gateways = Vec::from_iter(routes.iter().filter_map(|route| route.gateway));
         if gateways.is_empty() {
             return Ok(Vec::new());
         }
 
-        let paths = self.interfaces.list_paths(&link.name);
-        let mut ports = self.look_up_ports(link, &gateways, &paths)?;
+        let paths = self.interfaces.list_frame_paths_from_link(&link.name);
+        let mut ports = self.look_up_gateway_ports_in_fdb(link, &gateways, &paths)?;
         // The tables forget an idle gateway. No probe can be sent through a single tunnel of Open vSwitch.
         let answers_through_ovs = ports.is_empty()
-            && self.list_ovs_bridges_on(&paths).next().is_some()
+            && self.list_ovs_bridges_on_frame_paths(&paths).next().is_some()
             && probe_ipv4_gateways(link, &gateways, &Interrupt::default()) == Some(true);
         if answers_through_ovs {
-            ports = self.look_up_ports(link, &gateways, &paths)?;
+            ports = self.look_up_gateway_ports_in_fdb(link, &gateways, &paths)?;
         }
         if !ports.is_empty() {
             return Ok(ports);
@@ -108,7 +112,8 @@ impl GatewayPortReader<'_> {
         let exits = paths.iter().map(|path| &path.exit.link);
         let tunnels =
             Vec::from_iter(exits.filter(is_tunnel).filter(|_| answers_through_ovs).cloned());
-        let answering = self.probe_ports(&gateways, &paths, !tunnels.is_empty());
+        let answering =
+            self.probe_which_uplinks_reach_gateways(&gateways, &paths, !tunnels.is_empty());
         Ok(match answering.len() {
             // Open vSwitch learns late from the frames of a cached flow.
             0 => tunnels,
@@ -119,7 +124,7 @@ impl GatewayPortReader<'_> {
     }
 
     /// Finds the gateways in the neighbour table, and their MACs in the bridges' forwarding tables.
-    fn look_up_ports(
+    fn look_up_gateway_ports_in_fdb(
         &mut self,
         link: &Link,
         gateways: &[IpAddr],
@@ -136,7 +141,7 @@ impl GatewayPortReader<'_> {
         let host_links = self.host_links;
         let mut port_indices = BTreeSet::new();
         for bridge in host_links.iter().filter(is_bridge_below) {
-            let learned = self.read_learned_ports(bridge)?.iter();
+            let learned = self.read_cached_bridge_fdb(bridge)?.iter();
             port_indices
                 .extend(learned.filter(|(mac, _)| macs.contains(mac)).map(|(_, port)| *port));
         }
@@ -144,7 +149,7 @@ impl GatewayPortReader<'_> {
         let is_found = |link: &&Link| port_indices.contains(&link.index);
         let ports = host_links.iter().filter(is_found);
         let mut names = Vec::from_iter(ports.map(|port| port.name.clone()));
-        for (db, bridge) in self.list_ovs_bridges_on(paths) {
+        for (db, bridge) in self.list_ovs_bridges_on_frame_paths(paths) {
             let learned = ovsdb::list_learned_macs(db, bridge, &Interrupt::default());
             let of_gateways = learned.into_iter().flatten().filter(|(mac, _)| macs.contains(mac));
             names.extend(of_gateways.map(|(_, port)| port));
@@ -152,7 +157,7 @@ impl GatewayPortReader<'_> {
         Ok(names)
     }
 
-    fn list_ovs_bridges_on(
+    fn list_ovs_bridges_on_frame_paths(
         &self,
         paths: &[FramePath],
     ) -> impl Iterator<Item = (&OvsdbRemote, &OvsBridgeRow)> {
@@ -161,7 +166,7 @@ impl GatewayPortReader<'_> {
     }
 
     /// Asks for the IPv4 gateways through each uplink, if there are several. A bond is one uplink.
-    fn probe_ports(
+    fn probe_which_uplinks_reach_gateways(
         &self,
         gateways: &[IpAddr],
         paths: &[FramePath],
@@ -209,7 +214,7 @@ impl GatewayPortReader<'_> {
         })
     }
 
-    fn read_learned_ports(&mut self, bridge: &Link) -> Result<&[(Mac, u32)]> {
+    fn read_cached_bridge_fdb(&mut self, bridge: &Link) -> Result<&[(Mac, u32)]> {
         Ok(match self.ports_by_bridge.entry(bridge.index) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {

@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use super::added_vlans::AddedVlans;
+use super::added_vlans::VlansAutoAddedForHost;
 use super::interfaces::{HostInterface, HostInterfaces, InterfaceRole};
-use super::simulate::HostNetwork;
+use super::simulate::HostNetworkModel;
 use super::{added_vlans, read};
 use crate::bridge::bridge_record;
 use netpipe_base::{Result, command};
@@ -18,8 +18,8 @@ use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId, escape_and_truncate};
 use netpipe_sys::link::Link;
 
 /// If one of the steps turns VLAN filtering on, inserts before it those that keep the host's frames passing.
-pub fn insert_before_filtering(ctx: &Context, steps: &mut Vec<Step>) -> Result<()> {
-    let Some((position, bridge)) = find_start_of_filtering(steps) else {
+pub fn insert_host_vlan_steps_before_filtering(ctx: &Context, steps: &mut Vec<Step>) -> Result<()> {
+    let Some((position, bridge)) = find_step_that_enables_vlan_filtering(steps) else {
         return Ok(());
     };
     let netlink = &mut ctx.open_host_netlink()?;
@@ -28,16 +28,17 @@ pub fn insert_before_filtering(ctx: &Context, steps: &mut Vec<Step>) -> Result<(
         return Ok(());
     };
 
-    let network = read::read_without_records(netlink)?;
-    let additions = network.plan_host_vlans(bridge, &read_recorded_edits(ctx, bridge)?);
+    let network = read::read_host_network_from_kernel_only(netlink)?;
+    let additions =
+        network.plan_host_vlans(bridge, &read_recorded_vlan_edits_of_bridge(ctx, bridge)?);
     if !links::has_owner_mark(&link) {
-        added_vlans::note_additions(ctx, &link, &additions)?;
+        added_vlans::save_vlans_about_to_be_added(ctx, &link, &additions)?;
     }
     steps.splice(position..position, additions);
     Ok(())
 }
 
-fn find_start_of_filtering(steps: &[Step]) -> Option<(usize, &IfName)> {
+fn find_step_that_enables_vlan_filtering(steps: &[Step]) -> Option<(usize, &IfName)> {
     let mut steps = steps.iter().enumerate();
     steps.find_map(|(position, step)| match step {
         Step::Vlan(VlanStep::SetFiltering { bridge, on: true, .. }) => Some((position, bridge)),
@@ -48,7 +49,7 @@ fn find_start_of_filtering(steps: &[Step]) -> Option<(usize, &IfName)> {
 /// Returns a warning if the steps turn filtering on between others' ports. A bridge that does not filter learns no
 /// tags, so nothing shows which VLANs those ports use.
 pub fn describe_ports_losing_tags(ctx: &Context, steps: &[Step]) -> Result<Option<String>> {
-    let Some((_, bridge)) = find_start_of_filtering(steps) else {
+    let Some((_, bridge)) = find_step_that_enables_vlan_filtering(steps) else {
         return Ok(None);
     };
     let netlink = &mut ctx.open_host_netlink()?;
@@ -75,7 +76,10 @@ pub fn describe_ports_losing_tags(ctx: &Context, steps: &[Step]) -> Result<Optio
 }
 
 /// Returns what `vlan add` and `vlan del` have done to the bridge itself.
-pub(super) fn read_recorded_edits(ctx: &Context, bridge: &IfName) -> Result<VlanEdits> {
+pub(super) fn read_recorded_vlan_edits_of_bridge(
+    ctx: &Context,
+    bridge: &IfName,
+) -> Result<VlanEdits> {
     let record = bridge_record::find(ctx, bridge)?;
     let edits = record.and_then(|record| Some(record.vlans_of_port(bridge)?.edits.clone()));
     Ok(edits.unwrap_or_default())
@@ -88,7 +92,7 @@ pub(super) fn list_recorded_port_vlans(ctx: &Context, bridge: &IfName) -> Result
     for record in registry.find_attachments_on_link(bridge, |record| record.vlan.is_some())? {
         memberships.extend(record.vlan.as_ref().map(PortVlans::from));
     }
-    for tunnel in registry.tunnel_record_results()?.into_iter().flatten() {
+    for tunnel in registry.list_tunnels_with_decode_errors()?.into_iter().flatten() {
         if tunnel.bridge.as_ref() == Some(bridge) {
             memberships.extend(tunnel.port_vlans());
         }
@@ -96,7 +100,7 @@ pub(super) fn list_recorded_port_vlans(ctx: &Context, bridge: &IfName) -> Result
     Ok(memberships)
 }
 
-impl HostNetwork {
+impl HostNetworkModel {
     /// Plans the memberships that the bridge itself lacks for the host. A VLAN in `recorded` may be meant to stay on
     /// the host, and so may any on netpipe's own bridge: only the user opens those to the LAN.
     pub(super) fn plan_host_vlans(&self, name: &IfName, recorded: &VlanEdits) -> Vec<Step> {
@@ -112,7 +116,7 @@ impl HostNetwork {
         let may_get_address = !bridge.is_created_by_netpipe && !recorded.no_default;
         let mut addresses = self.addresses.iter().flatten();
         if may_get_address || addresses.any(|address| address.link == name.as_str()) {
-            after.join_untagged_vlan(name.as_str());
+            after.simulate_bridge_joining_untagged_vlan(name.as_str());
         }
         for interface in self.interfaces.0.values() {
             if let InterfaceRole::Vlan { lower, tag: (vlan, protocol) } = &interface.role
@@ -122,7 +126,7 @@ impl HostNetwork {
                     || interface.is_created_by_netpipe
                     || recorded.added.contains(*vlan))
             {
-                after.join_tagged_vlan(lower, *vlan);
+                after.simulate_bridge_joining_tagged_vlan(lower, *vlan);
             }
         }
         self.interfaces.plan_vlan_changes(&after, name.as_str())
@@ -142,7 +146,7 @@ impl HostInterfaces {
     }
 
     /// Puts a bridge that has no PVID into the VLAN of its uplink's untagged frames.
-    fn join_untagged_vlan(&mut self, bridge: &str) {
+    fn simulate_bridge_joining_untagged_vlan(&mut self, bridge: &str) {
         let native = self.list_uplinks(bridge).iter().find_map(|(_, vlans)| vlans.pvid);
         let vlan = native.unwrap_or(VlanId::DEFAULT);
         if let Some(vlans) = self.vlans_mut(bridge)
@@ -156,7 +160,7 @@ impl HostInterfaces {
 
     /// Adds a VLAN that the bridge lacks to it and, unless one has it, to the uplinks of its untagged frames. Waits
     /// while there is no such uplink.
-    fn join_tagged_vlan(&mut self, bridge: &str, vlan: VlanId) {
+    fn simulate_bridge_joining_tagged_vlan(&mut self, bridge: &str, vlan: VlanId) {
         let bridge_vlans =
             self.get(bridge).and_then(|bridge| bridge.vlans.clone()).unwrap_or_default();
         let mut uplinks = self.list_uplinks(bridge);
@@ -189,13 +193,15 @@ impl HostInterfaces {
 }
 
 /// A VLAN interface that has appeared on a foreign bridge after `--vlan-filtering` took effect.
-pub struct LateHostVlan {
+pub struct FilteredOutHostVlanLink {
     pub interface: String,
     pub bridge: IfName,
     pub vlan: VlanId,
 }
 
-pub fn list_late_vlans(ctx: &Context) -> Result<Vec<LateHostVlan>> {
+pub fn list_host_vlan_links_blocked_by_filtering(
+    ctx: &Context,
+) -> Result<Vec<FilteredOutHostVlanLink>> {
     let netlink = &mut ctx.open_host_netlink()?;
     let host_links = links::list(netlink)?;
     let is_foreign_and_filters = |link: &&Link| link.vlan_filtering && !links::has_owner_mark(link);
@@ -225,12 +231,12 @@ pub fn list_late_vlans(ctx: &Context) -> Result<Vec<LateHostVlan>> {
             .and_then(|bridge| bridge.vlans.as_ref())
             .is_none_or(|vlans| !vlans.contains(vlan))
             && let Ok(bridge) = bridge_link.name.parse()
-            && !read_recorded_edits(ctx, &bridge)?.added.contains(vlan)
+            && !read_recorded_vlan_edits_of_bridge(ctx, &bridge)?.added.contains(vlan)
             && added_vlans::is_filtering_for_attachments(ctx, &bridge)?
-            && may_open_to_lan(ctx, bridge_link, vlan)?
+            && may_add_vlan_to_lan_uplink(ctx, bridge_link, vlan)?
         {
             let interface = link.name.clone();
-            late_vlans.push(LateHostVlan { interface, bridge, vlan });
+            late_vlans.push(FilteredOutHostVlanLink { interface, bridge, vlan });
         }
     }
     Ok(late_vlans)
@@ -238,19 +244,19 @@ pub fn list_late_vlans(ctx: &Context) -> Result<Vec<LateHostVlan>> {
 
 /// A new interface in the VLAN of netpipe's ports may be there only to reach those, so it must not lead them to the
 /// LAN. One that the host had when filtering began has merely returned.
-fn may_open_to_lan(ctx: &Context, bridge: &Link, vlan: VlanId) -> Result<bool> {
+fn may_add_vlan_to_lan_uplink(ctx: &Context, bridge: &Link, vlan: VlanId) -> Result<bool> {
     let ports = list_recorded_port_vlans(ctx, &bridge.name.parse()?)?;
     Ok(!ports.iter().any(|port| port.contains(vlan))
-        || AddedVlans::read(ctx, bridge)?.needed_by_host.contains(vlan))
+        || VlansAutoAddedForHost::read(ctx, bridge)?.needed_by_host.contains(vlan))
 }
 
-impl LateHostVlan {
+impl FilteredOutHostVlanLink {
     pub fn plan_repair(&self, ctx: &Context) -> Result<Vec<Step>> {
         let netlink = &mut ctx.open_host_netlink()?;
         let host_links = links::list(netlink)?;
         let before = read::read_interfaces(netlink, &host_links)?;
         let mut after = before.clone();
-        after.join_tagged_vlan(self.bridge.as_str(), self.vlan);
+        after.simulate_bridge_joining_tagged_vlan(self.bridge.as_str(), self.vlan);
         Ok(before.plan_vlan_changes(&after, self.bridge.as_str()))
     }
 
@@ -259,7 +265,7 @@ impl LateHostVlan {
         let netlink = &mut ctx.open_host_netlink()?;
         let steps = self.plan_repair(ctx)?;
         if let Some(bridge) = links::find(netlink, &self.bridge)? {
-            added_vlans::note_additions(ctx, &bridge, &steps)?;
+            added_vlans::save_vlans_about_to_be_added(ctx, &bridge, &steps)?;
         }
         run_steps_or_roll_back(ctx, netlink, &steps)
     }

@@ -16,7 +16,7 @@ pub enum InterfaceRole {
     /// Hands it to a container or a virtual machine.
     Guest,
     /// Hands it to its ports. A bond counts as a bridge without VLAN filtering.
-    Bridge(BridgeForwarding),
+    Bridge(BridgeForwardingSettings),
     Vlan {
         lower: String,
         tag: VlanTag,
@@ -32,7 +32,7 @@ pub enum InterfaceRole {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BridgeForwarding {
+pub struct BridgeForwardingSettings {
     pub filters_vlans: bool,
     pub protocol: VlanProtocol,
     /// Whether the ports forward nothing while a spanning tree starts.
@@ -97,19 +97,27 @@ impl HostInterfaces {
     }
 
     /// Lists the paths of the frames that the host itself sends and receives on `link`.
-    pub fn list_paths(&self, link: &str) -> Vec<FramePath> {
+    pub fn list_frame_paths_from_link(&self, link: &str) -> Vec<FramePath> {
         let mut paths = Vec::new();
         let start = FrameHop { link: link.into(), tags: Vec::new() };
-        self.follow_frame(&[], start, &mut paths);
+        self.collect_frame_paths_from_hop(&[], start, &mut paths);
         paths
     }
 
-    fn follow_frame(&self, via: &[FrameHop], hop: FrameHop, paths: &mut Vec<FramePath>) {
+    fn collect_frame_paths_from_hop(
+        &self,
+        via: &[FrameHop],
+        hop: FrameHop,
+        paths: &mut Vec<FramePath>,
+    ) {
         let Some(interface) = self.get(&hop.link) else {
             return;
         };
         let is_loop = via.iter().any(|earlier| earlier.link == hop.link);
-        if is_loop || !interface.is_up || self.is_reply_taken(interface, &hop, via.last()) {
+        if is_loop
+            || !interface.is_up
+            || self.is_reply_diverted_to_other_interface(interface, &hop, via.last())
+        {
             return;
         }
 
@@ -126,18 +134,20 @@ impl HostInterfaces {
                 vec![hop_to(lower, &[&[*tag], &hop.tags[..]].concat())]
             }
             InterfaceRole::Subinterface { lower } => vec![hop_to(lower, &hop.tags)],
-            InterfaceRole::Bridge(_) => self.cross_bridge(&hop.link, &hop.link, &hop.tags),
+            InterfaceRole::Bridge(_) => {
+                self.list_bridge_egress_hops_for_frame(&hop.link, &hop.link, &hop.tags)
+            }
             InterfaceRole::EntersBridge { port } => {
                 let Some(bridge) = self.get(port).and_then(|port| port.master.as_ref()) else {
                     return;
                 };
                 passed.push(hop_to(bridge, &hop.tags));
-                self.cross_bridge(bridge, port, &hop.tags)
+                self.list_bridge_egress_hops_for_frame(bridge, port, &hop.tags)
             }
         };
 
         for next_hop in next_hops {
-            self.follow_frame(&passed, next_hop, paths);
+            self.collect_frame_paths_from_hop(&passed, next_hop, paths);
         }
     }
 
@@ -145,7 +155,7 @@ impl HostInterfaces {
     ///
     /// A VLAN interface comes before a bridge or macvlan, even while it is down (`__netif_receive_skb_core` in
     /// net/core/dev.c, `vlan_do_receive` in net/8021q/vlan_core.c).
-    fn is_reply_taken(
+    fn is_reply_diverted_to_other_interface(
         &self,
         interface: &HostInterface,
         hop: &FrameHop,
@@ -175,7 +185,12 @@ impl HostInterfaces {
     }
 
     /// Lists the ports by which a frame that enters at `entry` leaves the bridge, and from which the reply comes back.
-    fn cross_bridge(&self, bridge: &str, entry: &str, tags: &[VlanTag]) -> Vec<FrameHop> {
+    fn list_bridge_egress_hops_for_frame(
+        &self,
+        bridge: &str,
+        entry: &str,
+        tags: &[VlanTag],
+    ) -> Vec<FrameHop> {
         let role = self.get(bridge).map(|bridge| &bridge.role);
         let (Some(InterfaceRole::Bridge(forwarding)), Some(entry_port)) = (role, self.get(entry))
         else {
@@ -184,8 +199,9 @@ impl HostInterfaces {
 
         let mut hops = Vec::new();
         for (name, port) in self.ports_of(bridge).filter(|(name, _)| *name != entry) {
-            if let Some(sent) = forwarding.forward_frame(entry_port, port, tags)
-                && forwarding.forward_frame(port, entry_port, &sent).as_deref() == Some(tags)
+            if let Some(sent) = forwarding.compute_egress_vlan_tags(entry_port, port, tags)
+                && forwarding.compute_egress_vlan_tags(port, entry_port, &sent).as_deref()
+                    == Some(tags)
             {
                 hops.push(FrameHop { link: name.clone(), tags: sent });
             }
@@ -194,10 +210,10 @@ impl HostInterfaces {
     }
 }
 
-impl BridgeForwarding {
+impl BridgeForwardingSettings {
     /// Returns the tags with which a frame leaves at `to`, or `None` if it does not (`__allowed_ingress` and
     /// `br_handle_vlan` in net/bridge/br_vlan.c).
-    fn forward_frame(
+    fn compute_egress_vlan_tags(
         self,
         from: &HostInterface,
         to: &HostInterface,

@@ -19,8 +19,8 @@ use std::net::IpAddr;
 
 pub use filtering::check_vlan_filtering;
 pub(crate) use filtering::{
-    check_filtering_repair, check_filtering_with_host_vlans, list_uplinked_host_vlans,
-    suspend_vlan_ports,
+    check_vlan_filtering_keeps_host_online, list_uplinked_host_vlans, set_own_vlan_ports_down,
+    set_ports_down_if_filtering_cuts_host_off,
 };
 use interfaces::InterfaceRole;
 use netpipe_base::Result;
@@ -28,8 +28,10 @@ use netpipe_context::Context;
 use netpipe_plan::{NetnsSide, Step, TunnelStep, VlanStep};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::IfName;
-use simulate::{HostIpConfigEntry, HostIpKind, HostNetwork, may_cut_host_off};
-pub(crate) use tunnel_routes::{check_tunnel_routes, skip_routes_that_cut_host_off};
+use simulate::{HostIpConfigEntry, HostIpKind, HostNetworkModel, may_cut_host_off};
+pub(crate) use tunnel_routes::{
+    reject_routes_overriding_lan_or_default, skip_routes_that_cut_host_off,
+};
 
 /// Returns `steps`, with any further steps that keep the host reachable. Fails with a conflict if they would cut off
 /// one of the host's addresses or routes.
@@ -37,20 +39,23 @@ pub fn guard_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
     if !may_cut_host_off(&steps) {
         return Ok(steps);
     }
-    guard_or_refuse(&read::read_with_records(ctx, &steps)?, steps)
+    add_protective_steps_or_refuse_cut_off(
+        &read::read_host_network_from_kernel_and_store(ctx, &steps)?,
+        steps,
+    )
 }
 
 /// Works like [`guard_steps`], for steps that change neither a bridge's MAC nor its NICs.
-pub fn check_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
-    tunnel_routes::check_route_steps(ctx, steps)?;
-    if steps.iter().all(|step| is_known_to_be_harmless(ctx, step)) {
+pub fn reject_steps_that_cut_host_off(ctx: &Context, steps: &[Step]) -> Result<()> {
+    tunnel_routes::reject_route_steps_that_cut_host_off(ctx, steps)?;
+    if steps.iter().all(|step| is_step_known_to_keep_host_online(ctx, step)) {
         return Ok(());
     }
     guard_steps(ctx, steps.to_vec()).map(drop)
 }
 
 /// Returns whether all these links can go without cutting the host off.
-pub fn are_links_dispensable(ctx: &Context, names: &[IfName]) -> bool {
+pub fn can_delete_links_without_cutting_host_off(ctx: &Context, names: &[IfName]) -> bool {
     let steps = Vec::from_iter(names.iter().map(|name| Step::DelLink {
         side: NetnsSide::Host,
         name: name.clone(),
@@ -60,7 +65,7 @@ pub fn are_links_dispensable(ctx: &Context, names: &[IfName]) -> bool {
     guard_steps(ctx, steps).is_ok()
 }
 
-fn is_known_to_be_harmless(ctx: &Context, step: &Step) -> bool {
+fn is_step_known_to_keep_host_online(ctx: &Context, step: &Step) -> bool {
     match (step, &ctx.bulk_change) {
         (_, None) => false,
         (Step::DelLink { name, .. } | Step::Tunnel(TunnelStep::Del { name, .. }), Some(bulk)) => {
@@ -72,7 +77,7 @@ fn is_known_to_be_harmless(ctx: &Context, step: &Step) -> bool {
 
 /// Works like [`guard_steps`], for steps that a repair may run. A spare NIC that is up before them hears router
 /// advertisements, which must not keep it from its recorded use.
-pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
+pub fn make_repair_steps_keep_host_online(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
     if !may_cut_host_off(&steps) {
         return Ok(steps);
     }
@@ -81,7 +86,7 @@ pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> 
         let mut steps = steps.iter();
         steps.any(|step| matches!(step, Step::SetMaster { name, master: Some(_), .. } if name.as_str() == link))
     };
-    let mut network = read::read_with_records(ctx, &steps)?;
+    let mut network = read::read_host_network_from_kernel_and_store(ctx, &steps)?;
     for address in &mut network.addresses {
         address.take_if(|address| {
             let link = network.interfaces.get(&address.link);
@@ -96,13 +101,15 @@ pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> 
         _ => None,
     });
     match filtering_bridge {
-        Some(bridge) => filtering::guard_with_returning_ports(ctx, network, bridge, &steps),
-        None => guard_or_refuse(&network, steps),
+        Some(bridge) => {
+            filtering::guard_steps_assuming_recorded_ports(ctx, network, bridge, &steps)
+        }
+        None => add_protective_steps_or_refuse_cut_off(&network, steps),
     }
 }
 
 /// Works like [`guard_steps`], for the steps of `bridge port add`.
-pub(crate) fn guard_port_addition(
+pub(crate) fn make_port_add_steps_keep_host_online(
     ctx: &Context,
     port: &NicPortRecord,
     steps: Vec<Step>,
@@ -111,14 +118,14 @@ pub(crate) fn guard_port_addition(
         return Ok(steps);
     }
 
-    let mut network = read::read_with_records(ctx, &steps)?;
+    let mut network = read::read_host_network_from_kernel_and_store(ctx, &steps)?;
     network.nic_giving_addresses = port.moved.as_ref().map(|_| port.nic.clone());
-    guard_or_refuse(&network, steps)
+    add_protective_steps_or_refuse_cut_off(&network, steps)
 }
 
-/// Works like [`check_steps`], for the steps that undo `bridge port add`. What goes back to the NIC needs no
+/// Works like [`reject_steps_that_cut_host_off`], for the steps that undo `bridge port add`. What goes back to the NIC needs no
 /// protection, and neither does an address that is there for the bridge's guests.
-pub(crate) fn check_port_release(
+pub(crate) fn check_port_removal_keeps_host_online(
     ctx: &Context,
     port: &NicPortRecord,
     steps: &[Step],
@@ -127,17 +134,18 @@ pub(crate) fn check_port_release(
         return Ok(());
     }
 
-    let mut network = read::read_with_records(ctx, steps)?;
+    let mut network = read::read_host_network_from_kernel_and_store(ctx, steps)?;
     let default_gateways = read::list_default_gateways(&mut ctx.open_host_netlink()?)?;
     for address in network.addresses.iter_mut().flatten() {
         if address.link != port.bridge.as_str() {
             continue;
         }
         if let Some(moved) = &port.moved
-            && returns_to_nic(address, moved)
+            && ip_entry_moves_back_to_nic(address, moved)
         {
             let is_new_default = |gateway: &IpAddr| {
-                default_gateways.contains(gateway) && is_new_gateway(*gateway, moved)
+                default_gateways.contains(gateway)
+                    && is_gateway_added_since_move_from_nic(*gateway, moved)
             };
             address.is_requested = true;
             address.is_vital = address.gateways.iter().any(is_new_default);
@@ -145,16 +153,16 @@ pub(crate) fn check_port_release(
         address.is_requested |=
             address.kind == HostIpKind::Autoconfigured || is_first_of_subnet(address);
     }
-    guard_or_refuse(&network, steps.to_vec()).map(drop)
+    add_protective_steps_or_refuse_cut_off(&network, steps.to_vec()).map(drop)
 }
 
 /// Returns false for a static or leased address that did not come from the NIC.
-fn returns_to_nic(address: &HostIpConfigEntry, moved: &MovedNicConfig) -> bool {
+fn ip_entry_moves_back_to_nic(address: &HostIpConfigEntry, moved: &MovedNicConfig) -> bool {
     address.kind != HostIpKind::Address || moved.addresses.iter().any(|old| old.ip == address.ip)
 }
 
 /// Routers with link-local addresses do not count: they advertise themselves to the NIC too.
-fn is_new_gateway(gateway: IpAddr, moved: &MovedNicConfig) -> bool {
+fn is_gateway_added_since_move_from_nic(gateway: IpAddr, moved: &MovedNicConfig) -> bool {
     let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !is_link_local && moved.routes.iter().all(|old| old.gateway != Some(gateway))
 }
@@ -164,6 +172,9 @@ fn is_first_of_subnet(address: &HostIpConfigEntry) -> bool {
     address.ip.iter().nth(1) == Some(address.ip.ip())
 }
 
-fn guard_or_refuse(network: &HostNetwork, steps: Vec<Step>) -> Result<Vec<Step>> {
+fn add_protective_steps_or_refuse_cut_off(
+    network: &HostNetworkModel,
+    steps: Vec<Step>,
+) -> Result<Vec<Step>> {
     network.guard_steps(steps).map_err(|cut_off| refusal::cut_off_error(network, &cut_off))
 }

@@ -1,4 +1,4 @@
-//! Reads the host's interfaces, addresses and routes into a `HostNetwork`.
+//! Reads the host's interfaces, addresses and routes into a `HostNetworkModel`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::gateway_ports::{GatewayPortReader, OvsBridges};
-use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
-use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
-use super::tunnel_peers::{find_gateway_peers, read_ovs_remotes};
+use super::interfaces::{BridgeForwardingSettings, HostInterface, HostInterfaces, InterfaceRole};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetworkModel};
+use super::tunnel_peers::{find_dropped_peers_leading_to_gateway, read_ovs_remotes};
 use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_lookup::ovs::is_openvswitch_or_tun_link;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::bridge::BridgeRecord;
@@ -48,12 +48,12 @@ impl RequestedIps {
             let addresses = config.addresses.iter().map(IpNetwork::ip);
             requested.addresses.extend(addresses);
         }
-        for tunnel in registry.tunnel_record_results()?.into_iter().flatten() {
+        for tunnel in registry.list_tunnels_with_decode_errors()?.into_iter().flatten() {
             let addresses = tunnel.addresses.iter().map(IpNetwork::ip);
             requested.addresses.extend(addresses);
             requested.routes.extend(&tunnel.routes);
         }
-        for (_, network) in registry.readable_networks()? {
+        for (_, network) in registry.list_decodable_networks()? {
             requested.addresses.extend(&network.gateways);
         }
         let prefix = keys::direct_routes_prefix(&ctx.host);
@@ -65,7 +65,10 @@ impl RequestedIps {
 }
 
 /// Reads what decides the effect of `steps`.
-pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNetwork> {
+pub(super) fn read_host_network_from_kernel_and_store(
+    ctx: &Context,
+    steps: &[Step],
+) -> Result<HostNetworkModel> {
     let netlink = &mut ctx.open_host_netlink()?;
     let host_links = links::list(netlink)?;
     let mut interfaces = read_interfaces(netlink, &host_links)?;
@@ -73,24 +76,36 @@ pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNet
     if let Some(db) = find_relevant_ovsdb(ctx, steps, &host_links) {
         let rows = ovsdb::list_bridges(&mut OvsdbClient::connect(&db, &ctx.interrupt)?)?;
         for bridge in &rows {
-            add_ovs_bridge(&mut interfaces, bridge);
+            add_ovs_bridge_to_interface_model(&mut interfaces, bridge);
         }
         ovs = Some(OvsBridges { db, rows });
     }
 
     let requested = RequestedIps::read(ctx)?;
-    let network = HostNetwork {
+    let network = HostNetworkModel {
         ovs_remotes: ovs.as_ref().map_or_default(|ovs| read_ovs_remotes(&ovs.rows)),
-        ..read_addresses(netlink, &host_links, interfaces, ovs.as_ref(), Some(&requested))?
+        ..build_network_model_from_ips_and_routes(
+            netlink,
+            &host_links,
+            interfaces,
+            ovs.as_ref(),
+            Some(&requested),
+        )?
     };
-    Ok(HostNetwork {
-        joining_vlans: read_joining_vlans(ctx, steps, &host_links)?,
-        gateway_peers: find_gateway_peers(ctx, netlink, &host_links, &network, steps)?,
+    Ok(HostNetworkModel {
+        joining_vlans: read_vlans_that_new_ports_will_get(ctx, steps, &host_links)?,
+        gateway_peers: find_dropped_peers_leading_to_gateway(
+            ctx,
+            netlink,
+            &host_links,
+            &network,
+            steps,
+        )?,
         ..network
     })
 }
 
-fn read_joining_vlans(
+fn read_vlans_that_new_ports_will_get(
     ctx: &Context,
     steps: &[Step],
     host_links: &[Link],
@@ -107,7 +122,7 @@ fn read_joining_vlans(
         let key = keys::bridge_key(&ctx.host, bridge);
         let record = ctx.registry()?.get_record::<BridgeRecord>(&key)?;
         if let Some(recorded) = record.as_ref().and_then(|record| record.vlans_of_port(name)) {
-            vlans = recorded.edits.applied_to(vlans, default_pvid);
+            vlans = recorded.edits.port_vlans_with_edits_applied(vlans, default_pvid);
         }
         vlans_by_port.insert(name.clone(), vlans);
     }
@@ -115,10 +130,12 @@ fn read_joining_vlans(
 }
 
 /// Reads only the kernel. Every static address on a link of netpipe's then counts as requested.
-pub(super) fn read_without_records(netlink: &mut NetlinkSocket) -> Result<HostNetwork> {
+pub(super) fn read_host_network_from_kernel_only(
+    netlink: &mut NetlinkSocket,
+) -> Result<HostNetworkModel> {
     let host_links = links::list(netlink)?;
     let interfaces = read_interfaces(netlink, &host_links)?;
-    read_addresses(netlink, &host_links, interfaces, None, None)
+    build_network_model_from_ips_and_routes(netlink, &host_links, interfaces, None, None)
 }
 
 /// Returns the database of Open vSwitch if the steps may concern its bridges. A query may hang, so others do without.
@@ -127,7 +144,7 @@ fn find_relevant_ovsdb(ctx: &Context, steps: &[Step], host_links: &[Link]) -> Op
     let is_ovs_link = |link: &Link| {
         let is_master = |other: &Link| Some(other.index) == link.master;
         let master = host_links.iter().find(|other| is_master(other));
-        may_be_internal_port(master.unwrap_or(link))
+        is_openvswitch_or_tun_link(master.unwrap_or(link))
     };
 
     steps.iter().find_map(|step| match step {
@@ -191,7 +208,7 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
     let has_guest_name = ["veth", "vb-", "ve-"].iter().any(|start| link.name.starts_with(start));
 
     match (link.kind.as_deref().unwrap_or_default(), peer, link.vlan) {
-        ("bridge" | "bond" | "team", ..) => InterfaceRole::Bridge(BridgeForwarding {
+        ("bridge" | "bond" | "team", ..) => InterfaceRole::Bridge(BridgeForwardingSettings {
             filters_vlans: link.vlan_filtering,
             protocol: link.vlan_protocol,
             is_paused: false,
@@ -213,19 +230,19 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
     }
 }
 
-fn add_ovs_bridge(interfaces: &mut HostInterfaces, bridge: &OvsBridgeRow) {
+fn add_ovs_bridge_to_interface_model(interfaces: &mut HostInterfaces, bridge: &OvsBridgeRow) {
     for port in &bridge.ports {
         for row in &port.interfaces {
             let entry = interfaces.0.entry(row.name.clone());
             let interface = entry.or_insert_with(|| HostInterface {
-                is_up: !port.is_system_port(),
+                is_up: !port.has_only_host_link_interfaces(),
                 ..HostInterface::default()
             });
             interface.vlans = port.to_linux_bridge_vlans();
 
             if row.name == bridge.name {
                 interface.is_created_by_netpipe = is_netpipe_bridge(bridge);
-                interface.role = InterfaceRole::Bridge(BridgeForwarding {
+                interface.role = InterfaceRole::Bridge(BridgeForwardingSettings {
                     filters_vlans: true,
                     protocol: VlanProtocol::Dot1q,
                     is_paused: false,
@@ -238,7 +255,7 @@ fn add_ovs_bridge(interfaces: &mut HostInterfaces, bridge: &OvsBridgeRow) {
             if row.is_tunnel() {
                 interface.role = InterfaceRole::Tunnel;
                 interface.is_created_by_netpipe = owner == OvsPortOwner::Netpipe;
-            } else if !port.is_system_port() {
+            } else if !port.has_only_host_link_interfaces() {
                 // A patch port leads to its `peer`.
                 let port = row.options.get("peer").unwrap_or(&row.name).clone();
                 interface.role = InterfaceRole::EntersBridge { port };
@@ -249,13 +266,13 @@ fn add_ovs_bridge(interfaces: &mut HostInterfaces, bridge: &OvsBridgeRow) {
     }
 }
 
-fn read_addresses(
+fn build_network_model_from_ips_and_routes(
     netlink: &mut NetlinkSocket,
     host_links: &[Link],
     interfaces: HostInterfaces,
     ovs: Option<&OvsBridges>,
     requested: Option<&RequestedIps>,
-) -> Result<HostNetwork> {
+) -> Result<HostNetworkModel> {
     let mut addresses_by_link = BTreeMap::<u32, Vec<InterfaceAddress>>::new();
     for address in links::list_addresses(netlink)? {
         if !address.is_ipv6_link_local() {
@@ -263,7 +280,7 @@ fn read_addresses(
             addresses.push(address);
         }
     }
-    let mut routes_by_link = read_routes(netlink, requested)?;
+    let mut routes_by_link = read_foreign_off_subnet_routes_by_link(netlink, requested)?;
 
     let mut reader = GatewayPortReader {
         netlink,
@@ -297,7 +314,8 @@ fn read_addresses(
                 is_requested: requested.map_or(is_own_link, |ips| ips.addresses.contains(&ip.ip())),
                 is_vital: address.temporary || !served_routes.is_empty(),
                 gateways: Vec::from_iter(served_routes.iter().filter_map(|route| route.gateway)),
-                gateway_ports: reader.find_ports(link, &served_routes)?,
+                gateway_ports: reader
+                    .find_or_probe_ports_leading_to_gateways(link, &served_routes)?,
             }));
         }
 
@@ -315,13 +333,14 @@ fn read_addresses(
                     is_requested: false,
                     is_vital: true,
                     gateways: Vec::from_iter(route.gateway),
-                    gateway_ports: reader.find_ports(link, &[route])?,
+                    gateway_ports: reader
+                        .find_or_probe_ports_leading_to_gateways(link, &[route])?,
                 }));
             }
         }
     }
 
-    Ok(HostNetwork { interfaces, addresses: entries, ..HostNetwork::default() })
+    Ok(HostNetworkModel { interfaces, addresses: entries, ..HostNetworkModel::default() })
 }
 
 pub(super) fn list_default_gateways(netlink: &mut NetlinkSocket) -> Result<Vec<IpAddr>> {
@@ -332,7 +351,7 @@ pub(super) fn list_default_gateways(netlink: &mut NetlinkSocket) -> Result<Vec<I
 }
 
 /// Reads each link's routes that lead beyond its own subnets and are not netpipe's. Keeps one for each gateway.
-fn read_routes(
+fn read_foreign_off_subnet_routes_by_link(
     netlink: &mut NetlinkSocket,
     requested: Option<&RequestedIps>,
 ) -> Result<BTreeMap<u32, Vec<RawRoute>>> {

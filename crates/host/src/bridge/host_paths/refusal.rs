@@ -1,14 +1,17 @@
 //! Words the refusal of steps that would cut the host off, and the way to the user's goal.
 
-use super::decide::HostCutOff;
+use super::decide::PredictedConnectivityLoss;
 use super::interfaces::InterfaceRole;
-use super::simulate::{HostIpKind, HostNetwork};
+use super::simulate::{HostIpKind, HostNetworkModel};
 use netpipe_base::{Error, ShellCommand, command, escape_and_truncate};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{OvsStep, Step, VlanStep};
 use netpipe_spec::{IfName, VlanId};
 
-pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Error {
+pub(super) fn cut_off_error(
+    network: &HostNetworkModel,
+    cut_off: &PredictedConnectivityLoss,
+) -> Error {
     let address = &cut_off.address;
     let link = escape_and_truncate(&address.link);
     let ip = address.ip;
@@ -22,7 +25,7 @@ pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Erro
         HostIpKind::Awaited => ("interface".into(), command!("ip link del", address.link)),
     };
 
-    let (cause, hint) = explain_step(network, cut_off);
+    let (cause, hint) = explain_how_step_cuts_host_off(network, cut_off);
     let error = Error::conflict(format!("the host's {what} `{link}` would be cut off: {cause}"));
     hint.into_iter()
         .fold(error, Error::with_hint)
@@ -30,7 +33,10 @@ pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Erro
 }
 
 /// Returns what the step does to the host, and a hint on how to do without that.
-fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<String>) {
+fn explain_how_step_cuts_host_off(
+    network: &HostNetworkModel,
+    cut_off: &PredictedConnectivityLoss,
+) -> (String, Option<String>) {
     let is_own_address = |port: &IfName| cut_off.address.link == port.as_str();
     if let Some((_, peer)) = network.find_dropped_peer(&cut_off.step) {
         return (
@@ -41,7 +47,7 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
 
     match &cut_off.step {
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
-            explain_filtering(network, cut_off, bridge)
+            explain_vlan_blocked_by_filtering(network, cut_off, bridge)
         }
         Step::Vlan(VlanStep::SetProtocol { bridge, .. }) => {
             (format!("`{bridge}` would filter by other tags"), None)
@@ -93,9 +99,9 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
 }
 
 /// Names the VLAN that filtering would stop, with the commands that let it pass.
-fn explain_filtering(
-    network: &HostNetwork,
-    cut_off: &HostCutOff,
+fn explain_vlan_blocked_by_filtering(
+    network: &HostNetworkModel,
+    cut_off: &PredictedConnectivityLoss,
     bridge: &IfName,
 ) -> (String, Option<String>) {
     let interface = network.interfaces.get(bridge.as_str());
@@ -128,7 +134,7 @@ fn explain_filtering(
     let mut commands = ShellCommand::default();
     for member in members {
         let add_vlan = command!("netpipe vlan add", bridge, member, vlan)
-            .literal_if(tag.is_none(), "--pvid --untagged");
+            .append_literal_if(tag.is_none(), "--pvid --untagged");
         commands = commands.and_then(&add_vlan);
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
+use super::interfaces::{BridgeForwardingSettings, HostInterface, HostInterfaces, InterfaceRole};
 use netpipe_plan::step::new_link::{NewLinkTypeSpec, NewTargetLink};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step, TunnelStep, VlanStep};
@@ -47,7 +47,7 @@ pub struct HostIpConfigEntry {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostNetwork {
+pub struct HostNetworkModel {
     pub interfaces: HostInterfaces,
     /// A simulated step keeps each entry's position, and leaves `None` for one that it removes.
     pub addresses: Vec<Option<HostIpConfigEntry>>,
@@ -97,7 +97,7 @@ pub fn parse_ovs_remote(options: &BTreeMap<String, String>) -> Option<IpAddr> {
 }
 
 /// Returns the tunnel port of Open vSwitch that `step` configures, with its new remote.
-fn find_new_ovs_remote(step: &Step) -> Option<(&IfName, IpAddr)> {
+fn find_ovs_tunnel_remote_set_by_step(step: &Step) -> Option<(&IfName, IpAddr)> {
     let port: &OvsPortConfig = match step {
         Step::Ovs(OvsStep::AddPort { port, .. }) => port,
         Step::Ovs(OvsStep::SetPort { port, .. }) => port,
@@ -113,7 +113,7 @@ fn find_passthru_parent(link: &NewTargetLink) -> Option<&IfName> {
     }
 }
 
-impl HostNetwork {
+impl HostNetworkModel {
     /// Returns the tunnel and the peer that `step` disconnects. A VXLAN link keeps its old remote as a peer.
     pub(super) fn find_dropped_peer(&self, step: &Step) -> Option<(IfName, IpAddr)> {
         match step {
@@ -122,7 +122,7 @@ impl HostNetwork {
                 Some((name.clone(), *before))
             }
             _ => {
-                let (name, remote) = find_new_ovs_remote(step)?;
+                let (name, remote) = find_ovs_tunnel_remote_set_by_step(step)?;
                 let before = *self.ovs_remotes.get(name.as_str())?;
                 (before != remote).then(|| (name.clone(), before))
             }
@@ -132,7 +132,7 @@ impl HostNetwork {
     pub(super) fn simulate_steps(&self, steps: &[Step]) -> Self {
         let mut after = self.clone();
         for step in steps {
-            if self.is_peer_taken_over(step, steps) {
+            if self.does_other_ovs_port_take_over_peer(step, steps) {
                 continue;
             }
             after.simulate_step(step);
@@ -146,11 +146,11 @@ impl HostNetwork {
     }
 
     /// Returns whether `step` deletes a port of Open vSwitch whose remote another port gets from one of `steps`.
-    fn is_peer_taken_over(&self, step: &Step, steps: &[Step]) -> bool {
+    fn does_other_ovs_port_take_over_peer(&self, step: &Step, steps: &[Step]) -> bool {
         let Step::Ovs(OvsStep::DelPort { name, .. }) = step else {
             return false;
         };
-        let mut new_remotes = steps.iter().filter_map(find_new_ovs_remote);
+        let mut new_remotes = steps.iter().filter_map(find_ovs_tunnel_remote_set_by_step);
         new_remotes.any(|(other, remote)| {
             other != name && self.ovs_remotes.get(name.as_str()) == Some(&remote)
         })
@@ -159,17 +159,23 @@ impl HostNetwork {
     fn simulate_step(&mut self, step: &Step) {
         match step {
             Step::AddBridge { name, .. } => {
-                let role = InterfaceRole::Bridge(BridgeForwarding::default());
-                self.add_interface(name, role);
+                let role = InterfaceRole::Bridge(BridgeForwardingSettings::default());
+                self.add_interface_to_model(name, role);
                 self.change(name, |bridge| bridge.vlans = Some(default_vlans()));
             }
             Step::SetUp { side: NetnsSide::Host, name } => {
                 self.change(name, |link| link.is_up = true);
             }
-            Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
-            Step::DelLink { side: NetnsSide::Host, name, .. } => self.delete_interface(name),
-            Step::AddAddress { side: NetnsSide::Host, dev, ip } => self.add_address(dev, *ip),
-            Step::DelAddress { side: NetnsSide::Host, dev, ip } => self.delete_address(dev, *ip),
+            Step::SetMaster { name, master, .. } => self.simulate_set_master(name, master.as_ref()),
+            Step::DelLink { side: NetnsSide::Host, name, .. } => {
+                self.delete_interface_from_model(name)
+            }
+            Step::AddAddress { side: NetnsSide::Host, dev, ip } => {
+                self.add_address_to_model(dev, *ip)
+            }
+            Step::DelAddress { side: NetnsSide::Host, dev, ip } => {
+                self.delete_address_from_model(dev, *ip)
+            }
             Step::Lan(HostIpConfigStep::SetAdmin { name, up }) => {
                 self.change(name, |link| link.is_up = *up);
             }
@@ -181,7 +187,7 @@ impl HostNetwork {
             Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => {
                 let lower = vlan.parent.to_string();
                 let tag = (vlan.id, vlan.protocol);
-                self.add_interface(&vlan.name, InterfaceRole::Vlan { lower, tag });
+                self.add_interface_to_model(&vlan.name, InterfaceRole::Vlan { lower, tag });
             }
             Step::Vlan(step) => self.simulate_vlan_step(step),
             Step::Tunnel(step) => self.simulate_tunnel_step(step),
@@ -190,7 +196,7 @@ impl HostNetwork {
         }
     }
 
-    fn set_master(&mut self, name: &IfName, master: Option<&IfName>) {
+    fn simulate_set_master(&mut self, name: &IfName, master: Option<&IfName>) {
         let vlans = self.joining_vlans.get(name).cloned();
         self.change(name, |port| {
             port.master = master.map(IfName::to_string);
@@ -210,10 +216,14 @@ impl HostNetwork {
     fn simulate_vlan_step(&mut self, step: &VlanStep) {
         match step {
             VlanStep::SetFiltering { bridge, on, .. } => {
-                self.change_forwarding(bridge, |forwarding| forwarding.filters_vlans = *on);
+                self.edit_modelled_bridge_forwarding(bridge, |forwarding| {
+                    forwarding.filters_vlans = *on
+                });
             }
             VlanStep::SetProtocol { bridge, protocol, .. } => {
-                self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol);
+                self.edit_modelled_bridge_forwarding(bridge, |forwarding| {
+                    forwarding.protocol = *protocol
+                });
             }
             VlanStep::SetPortVlans { port, desired, .. } => {
                 self.change(port, |port| port.vlans = Some(desired.clone()));
@@ -224,8 +234,10 @@ impl HostNetwork {
 
     fn simulate_tunnel_step(&mut self, step: &TunnelStep) {
         match step {
-            TunnelStep::Add(tunnel) => self.add_interface(&tunnel.name, InterfaceRole::Tunnel),
-            TunnelStep::Del { name, .. } => self.delete_interface(name),
+            TunnelStep::Add(tunnel) => {
+                self.add_interface_to_model(&tunnel.name, InterfaceRole::Tunnel)
+            }
+            TunnelStep::Del { name, .. } => self.delete_interface_from_model(name),
             TunnelStep::Rename { desired, before } => {
                 if let Some(link) = self.interfaces.0.remove(before.name.as_str()) {
                     self.interfaces.0.insert(desired.name.to_string(), link);
@@ -237,21 +249,25 @@ impl HostNetwork {
 
     fn simulate_ovs_step(&mut self, step: &OvsStep) {
         match step {
-            OvsStep::DelBridge { name, only_unused: false, .. } => self.delete_interface(name),
+            OvsStep::DelBridge { name, only_unused: false, .. } => {
+                self.delete_interface_from_model(name)
+            }
             // Unlike those of a Linux bridge, ports that already forward start over as listening.
             OvsStep::SetBridge { name, setting: OvsBridgeSetting::Stp(true), .. } => {
-                self.change_forwarding(name, |forwarding| forwarding.is_paused = true);
+                self.edit_modelled_bridge_forwarding(name, |forwarding| {
+                    forwarding.is_paused = true
+                });
             }
-            OvsStep::AddPort { port, .. } => self.set_ovs_port(port),
-            OvsStep::SetPort { port, .. } => self.set_ovs_port(port),
+            OvsStep::AddPort { port, .. } => self.simulate_ovs_port_config(port),
+            OvsStep::SetPort { port, .. } => self.simulate_ovs_port_config(port),
             OvsStep::DelPort { name, .. } => self.change(name, |port| port.master = None),
             _ => {}
         }
     }
 
-    fn set_ovs_port(&mut self, config: &OvsPortConfig) {
+    fn simulate_ovs_port_config(&mut self, config: &OvsPortConfig) {
         if config.kind.is_some() {
-            self.add_interface(&config.name, InterfaceRole::Tunnel);
+            self.add_interface_to_model(&config.name, InterfaceRole::Tunnel);
         }
         self.change(&config.name, |port| {
             port.master = Some(config.bridge.to_string());
@@ -268,7 +284,11 @@ impl HostNetwork {
         }
     }
 
-    fn change_forwarding(&mut self, bridge: &IfName, change: impl FnOnce(&mut BridgeForwarding)) {
+    fn edit_modelled_bridge_forwarding(
+        &mut self,
+        bridge: &IfName,
+        change: impl FnOnce(&mut BridgeForwardingSettings),
+    ) {
         self.change(bridge, |bridge| {
             if let InterfaceRole::Bridge(forwarding) = &mut bridge.role {
                 change(forwarding);
@@ -276,7 +296,7 @@ impl HostNetwork {
         });
     }
 
-    fn add_interface(&mut self, name: &IfName, role: InterfaceRole) {
+    fn add_interface_to_model(&mut self, name: &IfName, role: InterfaceRole) {
         let interface = HostInterface {
             role,
             is_up: true,
@@ -286,14 +306,14 @@ impl HostNetwork {
         self.interfaces.0.insert(name.to_string(), interface);
     }
 
-    fn delete_interface(&mut self, name: &IfName) {
+    fn delete_interface_from_model(&mut self, name: &IfName) {
         self.interfaces.0.remove(name.as_str());
         for address in &mut self.addresses {
             address.take_if(|address| address.link == name.as_str());
         }
     }
 
-    fn add_address(&mut self, dev: &IfName, ip: IpNetwork) {
+    fn add_address_to_model(&mut self, dev: &IfName, ip: IpNetwork) {
         self.addresses.push(Some(HostIpConfigEntry {
             link: dev.to_string(),
             ip,
@@ -306,7 +326,7 @@ impl HostNetwork {
     }
 
     /// Removes an address, unless another one of its subnet takes over its routes.
-    fn delete_address(&mut self, dev: &IfName, ip: IpNetwork) {
+    fn delete_address_from_model(&mut self, dev: &IfName, ip: IpNetwork) {
         let is_on_link =
             |other: &HostIpConfigEntry| other.link == dev.as_str() && other.kind.is_address();
         let mut addresses = self.addresses.iter().flatten();

@@ -1,5 +1,5 @@
-use super::interfaces::{BridgeForwarding, HostInterface, InterfaceRole};
-use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetwork};
+use super::interfaces::{BridgeForwardingSettings, HostInterface, InterfaceRole};
+use super::simulate::{HostIpConfigEntry, HostIpKind, HostNetworkModel};
 use netpipe_plan::step::nic_subinterface_step::{NewVlanLink, NicSubinterfaceStep};
 use netpipe_plan::{HostIpConfigStep, Step, TunnelStep, VlanStep};
 use netpipe_spec::{IfName, Mac, PortVlans, VlanId, VlanProtocol, VlanSet};
@@ -13,9 +13,9 @@ fn vlan(id: u16) -> VlanId {
 }
 
 /// Somebody else's `br0` with the NIC `eth0` and the VLAN interface `br0.20`, and an address on `link`.
-fn host_with_address_on(link: &str) -> HostNetwork {
-    let mut host = HostNetwork::default();
-    let bridge = InterfaceRole::Bridge(BridgeForwarding::default());
+fn host_with_address_on(link: &str) -> HostNetworkModel {
+    let mut host = HostNetworkModel::default();
+    let bridge = InterfaceRole::Bridge(BridgeForwardingSettings::default());
     let upper = InterfaceRole::Vlan { lower: "br0".into(), tag: (vlan(20), VlanProtocol::Dot1q) };
     add(&mut host, "br0", bridge).mac = Some(Mac([4; 6]));
     add(&mut host, "br0.20", upper).mac = Some(Mac([4; 6]));
@@ -32,7 +32,11 @@ fn host_with_address_on(link: &str) -> HostNetwork {
     host
 }
 
-fn add<'a>(host: &'a mut HostNetwork, name: &str, role: InterfaceRole) -> &'a mut HostInterface {
+fn add<'a>(
+    host: &'a mut HostNetworkModel,
+    name: &str,
+    role: InterfaceRole,
+) -> &'a mut HostInterface {
     let interface = HostInterface {
         is_created_by_netpipe: role == InterfaceRole::Tunnel,
         role,
@@ -45,7 +49,7 @@ fn add<'a>(host: &'a mut HostNetwork, name: &str, role: InterfaceRole) -> &'a mu
 }
 
 fn add_port<'a>(
-    host: &'a mut HostNetwork,
+    host: &'a mut HostNetworkModel,
     name: &str,
     role: InterfaceRole,
 ) -> &'a mut HostInterface {
@@ -54,16 +58,16 @@ fn add_port<'a>(
     port
 }
 
-fn address(host: &mut HostNetwork) -> &mut HostIpConfigEntry {
+fn address(host: &mut HostNetworkModel) -> &mut HostIpConfigEntry {
     host.addresses[0].as_mut().unwrap()
 }
 
-fn allows(host: &HostNetwork, step: Step) -> bool {
+fn allows(host: &HostNetworkModel, step: Step) -> bool {
     host.guard_steps(vec![step]).is_ok()
 }
 
 fn release(port: &str) -> Step {
-    Step::new_set_master(&name(port), None, Some(&name("br0")))
+    Step::build_master_change_step(&name(port), None, Some(&name("br0")))
 }
 
 fn delete_tunnel() -> Step {
@@ -100,7 +104,7 @@ fn filtering_is_allowed_exactly_if_the_frames_on_the_wire_stay_the_same() {
                 let mut host = host_with_address_on(link);
                 host.interfaces.0.get_mut("br0").unwrap().vlans = Some(inner.clone());
                 host.interfaces.0.get_mut("eth0").unwrap().vlans = Some(uplink.clone());
-                let step = Step::Vlan(VlanStep::new_enable_filtering(&name("br0")));
+                let step = Step::Vlan(VlanStep::build_enable_vlan_filtering_step(&name("br0")));
                 assert_eq!(allows(&host, step), expected, "{link}: {inner}; {uplink}");
             }
         }
@@ -163,7 +167,7 @@ fn a_port_with_a_lower_mac_does_not_give_it_to_the_bridge() {
     for (byte, is_pinned) in [(2, true), (6, false)] {
         let mut host = host_with_address_on("br0");
         add(&mut host, "eth1", InterfaceRole::Nic).mac = Some(Mac([byte; 6]));
-        let join = Step::new_set_master(&name("eth1"), Some(&name("br0")), None);
+        let join = Step::build_master_change_step(&name("eth1"), Some(&name("br0")), None);
 
         let steps = host.guard_steps(vec![join]).unwrap();
         let pin = Step::Lan(HostIpConfigStep::SetMac {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::gateway_ports::are_gateways_silent;
-use super::simulate::{HostIpConfigEntry, HostNetwork, parse_ovs_remote};
+use super::gateway_ports::gateways_fail_to_answer_probe;
+use super::simulate::{HostIpConfigEntry, HostNetworkModel, parse_ovs_remote};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::Step;
@@ -15,11 +15,11 @@ use netpipe_sys::ovsdb::OvsBridgeRow;
 use netpipe_sys::{fdb, neigh};
 
 /// Returns those of the peers that `steps` drop behind which the host has a gateway, each with its tunnel link.
-pub(super) fn find_gateway_peers(
+pub(super) fn find_dropped_peers_leading_to_gateway(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     host_links: &[Link],
-    network: &HostNetwork,
+    network: &HostNetworkModel,
     steps: &[Step],
 ) -> Result<BTreeSet<(IfName, IpAddr)>> {
     let mut dropped_by_tunnel = BTreeMap::<IfName, Vec<IpAddr>>::new();
@@ -34,17 +34,17 @@ pub(super) fn find_gateway_peers(
     for (name, dropped) in dropped_by_tunnel {
         let addresses = network.addresses.iter().flatten();
         for address in addresses.filter(|address| address.is_vital) {
-            let paths = network.interfaces.list_paths(&address.link);
+            let paths = network.interfaces.list_frame_paths_from_link(&address.link);
             // A peer that has moved or died must stay replaceable.
             if paths.iter().any(|path| path.passes(name.as_str()))
                 && let Some(link) = find_link(&address.link)
-                && !are_gateways_silent(link, address, &ctx.interrupt)
+                && !gateways_fail_to_answer_probe(link, address, &ctx.interrupt)
             {
                 let needed = match find_link(name.as_str()) {
-                    Some(tunnel) => {
-                        select_needed_peers(netlink, link, address, tunnel, &dropped)
-                            .or_fail_with(|| format!("cannot read the peers of `{name}`"))?
-                    }
+                    Some(tunnel) => select_peers_needed_to_reach_gateway(
+                        netlink, link, address, tunnel, &dropped,
+                    )
+                    .or_fail_with(|| format!("cannot read the peers of `{name}`"))?,
                     None => dropped.clone(),
                 };
                 gateway_peers.extend(needed.into_iter().map(|peer| (name.clone(), peer)));
@@ -62,7 +62,7 @@ pub(super) fn read_ovs_remotes(bridges: &[OvsBridgeRow]) -> BTreeMap<String, IpA
 }
 
 /// Returns the `dropped` peers that have a gateway of `address`. If its place is unknown, only the last ones count.
-fn select_needed_peers(
+fn select_peers_needed_to_reach_gateway(
     netlink: &mut NetlinkSocket,
     link: &Link,
     address: &HostIpConfigEntry,
@@ -75,7 +75,7 @@ fn select_needed_peers(
 
     let find_mac = |gateway: &IpAddr| neigh::find_mac(netlink, link.index, *gateway);
     let macs = Vec::from_iter(address.gateways.iter().filter_map(find_mac));
-    let mut learned = fdb::list_remotes_of_macs(netlink, tunnel.index)?;
+    let mut learned = fdb::list_vxlan_mac_to_remote_ip_entries(netlink, tunnel.index)?;
     learned.retain(|(mac, _)| macs.contains(mac));
     if !learned.is_empty() {
         let peers = learned.into_iter().map(|(_, peer)| peer);

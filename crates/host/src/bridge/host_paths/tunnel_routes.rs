@@ -13,7 +13,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::raw_ip_config;
 
 /// Fails if one of the `routes` that `tunnel` does not have yet would take the host's LAN or default route.
-pub(crate) fn check_tunnel_routes(
+pub(crate) fn reject_routes_overriding_lan_or_default(
     netlink: &mut NetlinkSocket,
     tunnel: &IfName,
     routes: &[IpNetwork],
@@ -22,7 +22,7 @@ pub(crate) fn check_tunnel_routes(
         return Ok(());
     }
 
-    let network = read::read_without_records(netlink)?;
+    let network = read::read_host_network_from_kernel_only(netlink)?;
     let host_links = links::list(netlink)?;
     let mut host_routes = Vec::new();
     for (index, route) in raw_ip_config::list_routes_of_all_links(netlink)
@@ -36,7 +36,7 @@ pub(crate) fn check_tunnel_routes(
         }
     }
     let leads_to_nic = |link: &str| {
-        network.interfaces.list_paths(link).iter().any(|path| {
+        network.interfaces.list_frame_paths_from_link(link).iter().any(|path| {
             let exit = network.interfaces.get(&path.exit.link);
             exit.is_some_and(|exit| exit.role == InterfaceRole::Nic)
         })
@@ -48,8 +48,8 @@ pub(crate) fn check_tunnel_routes(
         }
 
         let mut addresses = network.addresses.iter().flatten();
-        if let Some(address) =
-            addresses.find(|address| takes_lan(to, address) && leads_to_nic(&address.link))
+        if let Some(address) = addresses
+            .find(|address| overrides_host_lan_route(to, address) && leads_to_nic(&address.link))
         {
             return Err(Error::conflict(format!(
                 "the host's address {} on `{}` would be cut off: the route to {to} takes its LAN",
@@ -60,7 +60,7 @@ pub(crate) fn check_tunnel_routes(
         }
 
         let is_taken = |(link, destination): &&(&str, IpNetwork)| {
-            *link != tunnel.as_str() && takes_default_route(to, *destination)
+            *link != tunnel.as_str() && overrides_default_route(to, *destination)
         };
         if let Some((link, destination)) = host_routes.iter().find(is_taken) {
             return Err(Error::conflict(format!(
@@ -77,17 +77,17 @@ pub(crate) fn check_tunnel_routes(
     Ok(())
 }
 
-/// Fails if one of the steps adds a route that [`check_tunnel_routes`] refuses.
-pub(super) fn check_route_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
+/// Fails if one of the steps adds a route that [`reject_routes_overriding_lan_or_default`] refuses.
+pub(super) fn reject_route_steps_that_cut_host_off(ctx: &Context, steps: &[Step]) -> Result<()> {
     for step in steps {
         if let Step::Tunnel(TunnelStep::AddRoute { name, to }) = step {
-            check_tunnel_routes(&mut ctx.open_host_netlink()?, name, &[*to])?;
+            reject_routes_overriding_lan_or_default(&mut ctx.open_host_netlink()?, name, &[*to])?;
         }
     }
     Ok(())
 }
 
-/// Removes the steps whose routes [`check_tunnel_routes`] refuses, and returns the first refusal.
+/// Removes the steps whose routes [`reject_routes_overriding_lan_or_default`] refuses, and returns the first refusal.
 pub(crate) fn skip_routes_that_cut_host_off(
     netlink: &mut NetlinkSocket,
     tunnel: &IfName,
@@ -98,20 +98,22 @@ pub(crate) fn skip_routes_that_cut_host_off(
         _ => None,
     };
     let routes = Vec::from_iter(steps.iter().filter_map(route_of));
-    let refusal = match check_tunnel_routes(netlink, tunnel, &routes) {
+    let refusal = match reject_routes_overriding_lan_or_default(netlink, tunnel, &routes) {
         Err(error) if error.kind() == ErrorKind::Conflict => error,
         result => return result.map(|()| None),
     };
 
     steps.retain(|step| {
-        route_of(step).is_none_or(|to| check_tunnel_routes(netlink, tunnel, &[to]).is_ok())
+        route_of(step).is_none_or(|to| {
+            reject_routes_overriding_lan_or_default(netlink, tunnel, &[to]).is_ok()
+        })
     });
     Ok(Some(refusal))
 }
 
 /// A wider route loses against the LAN's own. A small part without the host and its gateways may be meant to be
 /// elsewhere.
-fn takes_lan(to: IpNetwork, address: &HostIpConfigEntry) -> bool {
+fn overrides_host_lan_route(to: IpNetwork, address: &HostIpConfigEntry) -> bool {
     let lan = address.ip;
     let is_inside = lan.contains(to.network()) && to.prefix() >= lan.prefix();
     let is_half_or_all = to.prefix() <= lan.prefix() + 1;
@@ -122,7 +124,7 @@ fn takes_lan(to: IpNetwork, address: &HostIpConfigEntry) -> bool {
 }
 
 /// 0.0.0.0/1 and 2000::/3 override a default route, whatever its metric.
-fn takes_default_route(to: IpNetwork, destination: IpNetwork) -> bool {
+fn overrides_default_route(to: IpNetwork, destination: IpNetwork) -> bool {
     let longest_prefix = if to.is_ipv4() { 1 } else { 3 };
     destination.prefix() == 0
         && destination.is_ipv4() == to.is_ipv4()

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::{fs, iter};
 
 use super::{
-    AwaitedLink, find_wait_for_existing, find_wait_for_missing, find_wait_or_free_name, has_note,
-    may_write_notes, note_dir, read_owner, write_note_or_warn,
+    UnavailableForeignLink, find_awaited_link_if_foreign_and_down,
+    find_awaited_link_if_saved_as_foreign, find_awaited_link_or_release_its_name,
+    is_link_saved_as_foreign, may_write_state_files, note_dir, read_owner, save_link_owner_or_warn,
 };
 use netpipe_base::{Result, ResultExt as _, file};
 use netpipe_context::{Context, links};
@@ -48,7 +49,7 @@ impl VlanOnLink {
         let path = self.symlink_path(ctx);
         let target = file::none_if_not_found(fs::read_link(&path)).or_file_error("read", &path)?;
         match target.and_then(|target| target.to_str()?.parse().ok()) {
-            Some(name) if has_note(ctx, &name)? => Ok(name),
+            Some(name) if is_link_saved_as_foreign(ctx, &name)? => Ok(name),
             _ => format_vlan_ifname(&self.lower.parse()?, self.id),
         }
     }
@@ -80,30 +81,36 @@ fn list_vlans(nic: &ParentNic) -> impl Iterator<Item = (VlanOnLink, &NicVlan)> {
 }
 
 /// Notes who owns the NIC's VLAN links. Fails if one is missing and still awaited.
-pub(super) fn admit_vlans(ctx: &Context, nic: &ParentNic) -> Result<()> {
+pub(super) fn save_vlan_link_owners_or_reject_awaited(
+    ctx: &Context,
+    nic: &ParentNic,
+) -> Result<()> {
     for (vlan, state) in list_vlans(nic) {
         if let Some(link) = &state.existing_link {
-            if may_write_notes(ctx)
+            if may_write_state_files(ctx)
                 && let Some(owner) = read_owner(ctx, link)?
             {
-                write_note_or_warn(ctx, &state.name, owner, Some(&vlan));
+                save_link_owner_or_warn(ctx, &state.name, owner, Some(&vlan));
             }
         } else if let Some(name) = vlan.find_name_of_missing_link(ctx)?
-            && find_wait_or_free_name(ctx, &name)?.is_some()
+            && find_awaited_link_or_release_its_name(ctx, &name)?.is_some()
         {
-            return Err(AwaitedLink::Missing(name).to_error());
+            return Err(UnavailableForeignLink::Missing(name).to_error());
         }
     }
     Ok(())
 }
 
 /// Returns the wait for the outermost of the NIC's VLAN links that is foreign, and missing or down.
-pub fn find_wait_for_vlans(ctx: &Context, nic: &ParentNic) -> Result<Option<AwaitedLink>> {
+pub fn find_missing_or_down_foreign_vlan_link(
+    ctx: &Context,
+    nic: &ParentNic,
+) -> Result<Option<UnavailableForeignLink>> {
     for (vlan, state) in list_vlans(nic) {
         let awaited = if let Some(link) = &state.existing_link {
-            find_wait_for_existing(ctx, link)?
+            find_awaited_link_if_foreign_and_down(ctx, link)?
         } else if let Some(name) = vlan.find_name_of_missing_link(ctx)? {
-            find_wait_for_missing(ctx, &name)?
+            find_awaited_link_if_saved_as_foreign(ctx, &name)?
         } else {
             None
         };
@@ -126,7 +133,7 @@ pub(super) fn list_outer_vlans(ctx: &Context) -> Result<Vec<VlanOnLink>> {
     Ok(records.iter().filter_map(VlanOnLink::from_outer_tag).collect())
 }
 
-pub(super) fn is_outer_link_in_use(ctx: &Context, name: &IfName) -> Result<bool> {
+pub(super) fn is_outer_qinq_link_used_by_attachment(ctx: &Context, name: &IfName) -> Result<bool> {
     for vlan in list_outer_vlans(ctx)? {
         if vlan.read_last_name(ctx)? == *name {
             return Ok(true);

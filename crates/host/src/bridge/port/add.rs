@@ -15,7 +15,7 @@ use crate::lifecycle_plan::{self, PlannedRecovery};
 use netpipe_base::{Error, NsenterPrefix, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
-use netpipe_plan::bridge_port::{NicPortSnapshot, add_nic_to_bridge_steps};
+use netpipe_plan::bridge_port::{NicPortSnapshot, plan_adding_nic_to_bridge};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
@@ -27,7 +27,7 @@ use netpipe_sys::process;
 const GATEWAY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum AddMode {
+pub(super) enum PortAddTrigger {
     /// A `bridge port add` command, or a topology.
     Command,
     /// A repair after a reboot.
@@ -62,22 +62,31 @@ pub struct PortAddOutcome {
 /// requested.
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let NicPortAddRequest { bridge, nic, .. } = request;
-    crate::bridge::mtu::change_cards(ctx, bridge, std::slice::from_ref(nic), || {
-        super::bridge_mac::announce_new_mac_after(ctx, bridge, || lock_and_add(ctx, request))
-    })
-    .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
+    crate::bridge::mtu::add_nics_with_mtu_check_and_resize(
+        ctx,
+        bridge,
+        std::slice::from_ref(nic),
+        || {
+            super::bridge_mac::change_ports_then_announce_new_mac(ctx, bridge, || {
+                lock_and_add(ctx, request)
+            })
+        },
+    )
+    .inspect(|_| crate::tunnel_firewall::update_underlay_interfaces_or_warn(ctx))
     .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
-    crate::ownership::note_bridge(ctx, &request.bridge)?;
-    of_network::with_bridge_created(ctx, &request.bridge, || add_to_locked_bridge(ctx, request))
+    crate::ownership::save_bridge_owner_or_return_awaited(ctx, &request.bridge)?;
+    of_network::ensure_tenant_bridge_then_add_port(ctx, &request.bridge, || {
+        add_to_locked_bridge(ctx, request)
+    })
 }
 
 fn add_to_locked_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let mut netlink = ctx.open_host_netlink()?;
-    let outcome = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
+    let outcome = match recover_and_reuse_recorded_port(ctx, &mut netlink, request)? {
         Some(existing_outcome) => existing_outcome,
         None => {
             // The NIC has no record that is still in effect, but may have one from before a reboot.
@@ -87,7 +96,7 @@ fn add_to_locked_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<Po
                 &mut netlink,
                 request,
                 earlier_boot_record.as_ref(),
-                AddMode::Command,
+                PortAddTrigger::Command,
             )?
         }
     };
@@ -108,9 +117,9 @@ pub(super) fn enslave_nic_and_write_record(
     netlink: &mut NetlinkSocket,
     request: &NicPortAddRequest,
     previous: Option<&NicPortRecord>,
-    mode: AddMode,
+    mode: PortAddTrigger,
 ) -> Result<PortAddOutcome> {
-    let is_repair = mode == AddMode::Repair;
+    let is_repair = mode == PortAddTrigger::Repair;
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
     let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
     // After a reboot, the host's network manager may still be giving the NIC the addresses that are
@@ -138,7 +147,7 @@ pub(super) fn enslave_nic_and_write_record(
         None => Vec::new(),
     };
 
-    let steps = host_paths::guard_port_addition(
+    let steps = host_paths::make_port_add_steps_keep_host_online(
         ctx,
         &record,
         plan_enslave_nic(&record, &snapshot, gateway_check),
@@ -148,12 +157,12 @@ pub(super) fn enslave_nic_and_write_record(
 }
 
 /// Marks `record` as restoring the port that `previous` recorded in an earlier boot.
-fn mark_as_restoring(record: &mut NicPortRecord, previous: &NicPortRecord, mode: AddMode) {
+fn mark_as_restoring(record: &mut NicPortRecord, previous: &NicPortRecord, mode: PortAddTrigger) {
     record.lifecycle.restoring = true;
 
     // The port keeps the topology that owned it, unless the user adds it again by hand.
     // A command's new record has no topology unless that command is applying a topology file.
-    let is_added_by_hand = mode == AddMode::Command && record.topology.is_none();
+    let is_added_by_hand = mode == PortAddTrigger::Command && record.topology.is_none();
     if !is_added_by_hand {
         record.topology.clone_from(&previous.topology);
     }
@@ -161,7 +170,7 @@ fn mark_as_restoring(record: &mut NicPortRecord, previous: &NicPortRecord, mode:
 
 /// Returns the outcome for a NIC that is already recorded as a port, or `None` if it has yet to be
 /// added. Fails if the record does not match the request.
-fn recover_and_reuse_existing(
+fn recover_and_reuse_recorded_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &NicPortAddRequest,
@@ -222,7 +231,7 @@ fn check_existing_port_matches_request(
 pub(super) fn is_installed_as_recorded(record: &NicPortRecord, snapshot: &NicPortSnapshot) -> bool {
     let gateway_check = None;
     // The kernel matches the record if adding the port again would take no steps.
-    add_nic_to_bridge_steps(record, snapshot, gateway_check).is_empty()
+    plan_adding_nic_to_bridge(record, snapshot, gateway_check).is_empty()
 }
 
 /// Plans adding the NIC to the bridge, and announcing any moved addresses.
@@ -232,7 +241,7 @@ pub(super) fn plan_enslave_nic(
     gateway_check: Option<GatewayCheck>,
 ) -> Vec<Step> {
     let queries_and_timeout = gateway_check.map(|check| (check.queries, check.timeout_seconds));
-    let mut steps = add_nic_to_bridge_steps(record, snapshot, queries_and_timeout);
+    let mut steps = plan_adding_nic_to_bridge(record, snapshot, queries_and_timeout);
     if record.moved.is_some() {
         // Announce only the addresses that the bridge has or gets, not all recorded ones: an
         // address whose lease has expired may now belong to another host.
@@ -359,7 +368,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             gateway_check = GatewayCheck::new(queries, seconds);
         }
         let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
-        let steps = host_paths::guard_port_addition(ctx, &record, steps)?;
+        let steps = host_paths::make_port_add_steps_keep_host_online(ctx, &record, steps)?;
         Ok(steps_to_shell_commands(&steps, NsenterPrefix::NONE))
     })
 }

@@ -9,7 +9,7 @@ use netpipe_context::{Context, links};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-pub(super) fn announce_new_mac_after<T>(
+pub(super) fn change_ports_then_announce_new_mac<T>(
     ctx: &Context,
     bridge: &IfName,
     change_ports: impl FnOnce() -> Result<T>,

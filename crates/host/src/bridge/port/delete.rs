@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::bridge_port::{NicPortSnapshot, move_ip_config_back_to_nic_steps};
+use netpipe_plan::bridge_port::{NicPortSnapshot, plan_returning_bridge_ip_config_to_nic};
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
@@ -39,12 +39,12 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         Ok(true)
     };
     with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
-        crate::bridge::mtu::refit_ports_after(ctx, bridge, || {
-            super::bridge_mac::announce_new_mac_after(ctx, bridge, release)
+        crate::bridge::mtu::run_change_then_update_port_mtus(ctx, bridge, || {
+            super::bridge_mac::change_ports_then_announce_new_mac(ctx, bridge, release)
         })
     })
     .inspect(|_| {
-        crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx);
+        crate::tunnel_firewall::update_underlay_interfaces_or_warn(ctx);
         if let Ok(_lock) = ctx.lock_bridge(bridge) {
             crate::bridge::of_network::delete_if_unused_or_warn(ctx, bridge);
         }
@@ -59,7 +59,7 @@ fn plan_recorded_port_removal(
 ) -> Result<Vec<Step>> {
     let steps = lifecycle_plan::plan_removal(ctx, netlink, record)?;
     if !record.lifecycle.leaving {
-        host_paths::check_port_release(ctx, record, &steps)?;
+        host_paths::check_port_removal_keeps_host_online(ctx, record, &steps)?;
     }
     Ok(steps)
 }
@@ -81,7 +81,7 @@ fn delete_unrecorded_port(
 
     let was_port = match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
         Ok(steps) => {
-            let steps = guard_release_and_set_down(ctx, bridge, nic, steps)?;
+            let steps = plan_safe_port_release_and_link_down(ctx, bridge, nic, steps)?;
             run_steps_or_roll_back(ctx, netlink, &steps)?;
             !steps.is_empty()
         }
@@ -95,7 +95,7 @@ fn delete_unrecorded_port(
 }
 
 /// Guards the steps that release a port, and adds the one that sets it down if it was found so.
-fn guard_release_and_set_down(
+fn plan_safe_port_release_and_link_down(
     ctx: &Context,
     bridge: &IfName,
     nic: &IfName,
@@ -140,7 +140,7 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
         match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
             // `delete` changes only the bridge's record in this case, which needs no command.
             Err(_) if listed_ports.contains(nic) => Ok(Vec::new()),
-            result => guard_release_and_set_down(ctx, bridge, nic, result?),
+            result => plan_safe_port_release_and_link_down(ctx, bridge, nic, result?),
         }
     })
 }
@@ -161,12 +161,12 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
 
 /// Plans moving the IP configuration back to the NIC, and announcing the addresses that the bridge
 /// keeps. With `leave_bridge`, the NIC is also taken out of the bridge.
-pub(super) fn plan_nic_restore(
+pub(super) fn plan_moving_ip_config_back_to_nic(
     record: &NicPortRecord,
     snapshot: &NicPortSnapshot,
     leave_bridge: bool,
 ) -> Vec<Step> {
-    let mut steps = move_ip_config_back_to_nic_steps(record, snapshot, leave_bridge);
+    let mut steps = plan_returning_bridge_ip_config_to_nic(record, snapshot, leave_bridge);
     let Some(moved) = &record.moved else {
         return steps;
     };
@@ -223,7 +223,7 @@ fn plan_listed_ovs_port_removal(
         name: nic.clone(),
         mark: PORT_OWNER_MARK.into(),
     });
-    guard_release_and_set_down(ctx, bridge, nic, vec![step]).map(Some)
+    plan_safe_port_release_and_link_down(ctx, bridge, nic, vec![step]).map(Some)
 }
 
 /// Plans taking a port without its own record out of a Linux bridge. The plan is empty if the link
@@ -260,5 +260,5 @@ fn plan_unrecorded_port_removal(
     }
 
     let new_master = None;
-    Ok(vec![Step::new_set_master(nic, new_master, Some(bridge))])
+    Ok(vec![Step::build_master_change_step(nic, new_master, Some(bridge))])
 }

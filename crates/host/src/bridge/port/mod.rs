@@ -25,7 +25,7 @@ mod network_managers;
 mod preconditions;
 mod repair;
 
-pub(crate) use super::bridge_record::bridge_has_nic_addresses;
+pub(crate) use super::bridge_record::bridge_has_taken_over_nic_addresses;
 pub use super::bridge_record::list_nic_port_records_of_bridge;
 pub use add::{PortAddOutcome, add, dry_run_add};
 pub use delete::{delete, dry_run_delete};
@@ -60,7 +60,7 @@ impl NicPortAddRequest {
     pub fn to_shell_command(&self) -> String {
         let Self { bridge, nic, .. } = self;
         command!("netpipe bridge port add", bridge, nic)
-            .literal_if(self.take_addresses, "--take-address")
+            .append_literal_if(self.take_addresses, "--take-address")
             .into()
     }
 }
@@ -75,7 +75,7 @@ pub struct ListedBridgePort {
 impl ListedBridgePort {
     /// Returns whether the port has netpipe's owner mark, as the links of attachments and tunnels
     /// do.
-    pub fn is_attachment(&self) -> bool {
+    pub fn port_has_netpipe_owner_mark(&self) -> bool {
         links::has_owner_mark(&self.link)
     }
 }

@@ -38,7 +38,7 @@ fn find_manager_to_wait_for(snapshot: &NicPortSnapshot) -> Option<&'static str> 
 
     let manager_name = match management {
         LinkManagementState::WithAddresses(manager) => {
-            let is_done = has_addresses && !manager.is_still_configuring();
+            let is_done = has_addresses && !manager.is_networkd_still_configuring_link();
             (!is_done).then(|| manager.name())
         }
         // A manager is running, and may still take on the NIC.

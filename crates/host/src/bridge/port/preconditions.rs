@@ -103,9 +103,9 @@ pub fn build_port_record(
     if let Some(master) = nic.master
         && !was_port
     {
-        return reject_port_of_other_master(ctx, nic, master);
+        return fail_as_nic_has_other_master(ctx, nic, master);
     }
-    reject_port_of_other_bridge(ctx, request)?;
+    reject_nic_recorded_in_other_bridge(ctx, request)?;
     if !was_port {
         nic_users::reject_userspace_ovs_port(ctx, &request.nic)?;
     }
@@ -114,7 +114,7 @@ pub fn build_port_record(
     let moved = if request.take_addresses {
         check_take_address_request(ctx, request, snapshot, bridge, nic, is_repair)?;
         if !is_repair && !was_port {
-            nic_users::check_rules_follow_addresses(ctx, &request.nic, &request.bridge)?;
+            nic_users::reject_or_warn_of_ip_rules_naming_nic(ctx, &request.nic, &request.bridge)?;
             check_bridge_answers_for_ipv6_proxies(snapshot, bridge, nic)?;
         }
         Some(collect_nic_ip_config_to_move(ctx, request, snapshot, bridge, nic)?)
@@ -186,7 +186,7 @@ pub(super) fn require_usable_nic<'a>(
 }
 
 /// Always fails, because the NIC is a port of the link with the index `master_index`.
-fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) -> Result<T> {
+fn fail_as_nic_has_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) -> Result<T> {
     let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
     let master_name = master.ok().flatten().map_or("?".into(), |link| link.name);
     let hint = build_port_removal_hint(ctx, &nic.name, "remove it from the bridge first");
@@ -195,10 +195,10 @@ fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) 
 }
 
 /// Fails if an active record of this boot has the NIC as a port of another bridge. Unlike
-/// `reject_port_of_other_master`, this goes by netpipe's records, not by the kernel.
+/// `fail_as_nic_has_other_master`, this goes by netpipe's records, not by the kernel.
 ///
 /// The repairs of two such records would keep taking the NIC from each other.
-fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
+fn reject_nic_recorded_in_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
     let records = ctx.registry()?.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
     for other in records.into_iter().flatten() {
         let NicPortRecord { bridge, nic, .. } = &other;
@@ -432,7 +432,7 @@ pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Res
 /// recorded port or a netpipe bridge, because `ip link` would not move the interface's addresses back. `ip link` has no
 /// guard either, so it is not offered if the host needs the port.
 pub fn build_port_removal_hint(ctx: &Context, nic: &str, advice: &str) -> String {
-    if let Some(bridge) = find_managing_bridge(ctx, nic) {
+    if let Some(bridge) = find_netpipe_managed_bridge_of_nic(ctx, nic) {
         return format!("{advice}: {}", command!("netpipe bridge port del", bridge, nic));
     }
     match find_master_that_host_needs(ctx, nic) {
@@ -449,12 +449,12 @@ fn find_master_that_host_needs(ctx: &Context, nic: &str) -> Option<IfName> {
     let port = link::find(&mut netlink, nic).ok()??;
     let master: IfName = link::get_by_index(&mut netlink, port.master?).ok()??.name.parse().ok()?;
     let new_master = None;
-    let release = Step::new_set_master(&nic.parse().ok()?, new_master, Some(&master));
-    host_paths::check_steps(ctx, &[release]).is_err().then_some(master)
+    let release = Step::build_master_change_step(&nic.parse().ok()?, new_master, Some(&master));
+    host_paths::reject_steps_that_cut_host_off(ctx, &[release]).is_err().then_some(master)
 }
 
 /// Returns the bridge of `nic`, if netpipe created that bridge or has a record of the port.
-fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
+fn find_netpipe_managed_bridge_of_nic(ctx: &Context, nic: &str) -> Option<IfName> {
     let mut netlink = ctx.open_host_netlink().ok()?;
     let port = link::find(&mut netlink, nic).ok()??;
     let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;

@@ -6,9 +6,9 @@
 //! the bridge too.
 
 use super::add::{
-    AddMode, enslave_nic_and_write_record, is_installed_as_recorded, plan_enslave_nic,
+    PortAddTrigger, enslave_nic_and_write_record, is_installed_as_recorded, plan_enslave_nic,
 };
-use super::delete::plan_nic_restore;
+use super::delete::plan_moving_ip_config_back_to_nic;
 use super::{NicPortAddRequest, network_managers, preconditions};
 use crate::bridge::of_network;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
@@ -20,7 +20,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::Step;
 use netpipe_plan::bridge_port::{
-    NicPortSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
+    NicPortSnapshot, plan_adding_nic_to_bridge, port_record_with_new_nic_config,
 };
 use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle};
 use netpipe_registry::port::NicPortRecord;
@@ -58,7 +58,7 @@ impl HostLifecycleRecord for NicPortRecord {
             ctx,
             executor,
             &self.bridge,
-            LoopCheck::probe_if(is_new),
+            LoopCheck::select_probe_mode_if_loop_possible(is_new),
         )
     }
 
@@ -67,7 +67,7 @@ impl HostLifecycleRecord for NicPortRecord {
         // After a lost lease, the first step towards a working port is to take the NIC out of the
         // bridge.
         if network_managers::has_lost_dhcp_lease(self, &snapshot) {
-            return plan_release_for_new_lease(self, &snapshot);
+            return plan_unbridging_nic_for_new_dhcp_lease(self, &snapshot);
         }
 
         // For an active record, also move the addresses and routes that the NIC has acquired since
@@ -78,14 +78,14 @@ impl HostLifecycleRecord for NicPortRecord {
             _ => self,
         };
         let gateway_check = None;
-        Ok(add_nic_to_bridge_steps(record, &snapshot, gateway_check))
+        Ok(plan_adding_nic_to_bridge(record, &snapshot, gateway_check))
     }
 
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
         let leave_bridge = !self.was_port || self.lifecycle.phase() == LifecyclePhase::Leaving;
-        Ok(plan_nic_restore(self, &snapshot, leave_bridge))
+        Ok(plan_moving_ip_config_back_to_nic(self, &snapshot, leave_bridge))
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
@@ -98,13 +98,19 @@ impl HostLifecycleRecord for NicPortRecord {
                 confirm_seconds: None,
                 check_firewall: false,
             };
-            return of_network::with_bridge_created(ctx, &self.bridge, || {
-                enslave_nic_and_write_record(ctx, netlink, &request, Some(self), AddMode::Repair)
-                    .map(drop)
+            return of_network::ensure_tenant_bridge_then_add_port(ctx, &self.bridge, || {
+                enslave_nic_and_write_record(
+                    ctx,
+                    netlink,
+                    &request,
+                    Some(self),
+                    PortAddTrigger::Repair,
+                )
+                .map(drop)
             });
         }
 
-        of_network::with_bridge_created(ctx, &self.bridge, || {
+        of_network::ensure_tenant_bridge_then_add_port(ctx, &self.bridge, || {
             if let Some(name) = self.missing_links(netlink)?.first() {
                 return Err(Error::failed(format!("`{name}` no longer exists"))
                     .with_hint("`netpipe gc` restores what it can"));
@@ -113,7 +119,7 @@ impl HostLifecycleRecord for NicPortRecord {
             let snapshot =
                 preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
             if network_managers::has_lost_dhcp_lease(self, &snapshot) {
-                let steps = plan_release_for_new_lease(self, &snapshot)?;
+                let steps = plan_unbridging_nic_for_new_dhcp_lease(self, &snapshot)?;
                 return run_steps_or_roll_back(ctx, netlink, &steps);
             }
             reenslave_nic_and_move_addresses(ctx, netlink, self, &snapshot)
@@ -146,7 +152,8 @@ impl HostLifecycleRecord for NicPortRecord {
         Ok(match missing.first() {
             None => None,
             Some(name) if *name == self.bridge => {
-                let is_waiting = crate::ownership::find_wait_for_port(ctx, self)?.is_some();
+                let is_waiting =
+                    crate::ownership::find_unavailable_foreign_bridge_of_port(ctx, self)?.is_some();
                 (!is_waiting).then_some("returned, the bridge no longer exists")
             }
             // Keep the record if the bridge holds the missing NIC's addresses. The NIC may have
@@ -178,14 +185,14 @@ fn reenslave_nic_and_move_addresses(
     let mut steps = plan_enslave_nic(record, snapshot, gateway_check);
     // Someone may have taken the NIC out to give it an address. With `--take-address`, that moves too.
     if record.moved.is_none() {
-        steps = crate::bridge::host_paths::guard_repair_steps(ctx, steps)?;
+        steps = crate::bridge::host_paths::make_repair_steps_keep_host_online(ctx, steps)?;
     }
     run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
 /// Plans taking the NIC out of the bridge, so that its DHCP client can get a new lease. Fails if the
 /// NIC is already out and still waits for that lease.
-fn plan_release_for_new_lease(
+fn plan_unbridging_nic_for_new_dhcp_lease(
     record: &NicPortRecord,
     snapshot: &NicPortSnapshot,
 ) -> Result<Vec<Step>> {
@@ -193,5 +200,5 @@ fn plan_release_for_new_lease(
         return Err(network_managers::waiting_for_manager_error(record, "the network manager"));
     }
     let leave_bridge = true;
-    Ok(plan_nic_restore(record, snapshot, leave_bridge))
+    Ok(plan_moving_ip_config_back_to_nic(record, snapshot, leave_bridge))
 }

@@ -2,22 +2,25 @@
 
 mod named;
 
-pub use named::{find_named_peer, resolve_named_addresses, resolve_named_peer, with_literal_peers};
+pub use named::{
+    resolve_peer_ip_from_tunnel_history, resolve_peer_ip_to_current_host,
+    run_and_unbind_peer_ips_from_old_hosts, update_request_to_current_host_ips,
+};
 
-use super::host_ends::{Hosts, TunnelEnds};
+use super::host_ends::{CurrentTunnelEndpoints, Hosts};
 use super::{history_file, link_changes, mtu, reconcile, transition, validate};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::Step;
-use netpipe_plan::tunnel_hosts::{with_located_hosts, without_stale_peers};
+use netpipe_plan::tunnel_hosts::{record_with_current_peer_addresses, without_stale_peers};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelHost};
 
-impl TunnelEnds {
+impl CurrentTunnelEndpoints {
     fn build_record(&self, ctx: &Context, before: &TunnelRecord) -> Result<TunnelRecord> {
         let netlink = &mut ctx.open_host_netlink()?;
-        let mut after = with_located_hosts(before, &self.hosts);
+        let mut after = record_with_current_peer_addresses(before, &self.hosts);
         after.encap.local = self.moved_local.or(after.encap.local);
         let mut after = reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?;
 
@@ -26,14 +29,17 @@ impl TunnelEnds {
         for warning in warnings {
             ctx.warn_once(warning);
         }
-        mtu::with_port_fitted_to_bridge(ctx, &after)
+        mtu::build_record_with_mtu_fitted_to_bridge(ctx, &after)
     }
 }
 
 /// Plans [`follow`]. Returns `None` if no end has changed.
-pub fn plan_following(ctx: &Context, record: &TunnelRecord) -> Result<Option<Vec<Step>>> {
+pub fn plan_update_to_current_endpoint_ips(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<Option<Vec<Step>>> {
     let ends = Hosts::read(ctx)?.locate(ctx, record)?;
-    let Some(ends) = ends.filter(TunnelEnds::have_changed) else {
+    let Some(ends) = ends.filter(CurrentTunnelEndpoints::have_endpoint_ips_changed) else {
         return Ok(None);
     };
     let after = ends.build_record(ctx, record)?;
@@ -48,12 +54,12 @@ pub fn follow(ctx: &Context, name: &IfName, write_guards: WriteFirewallGuardsFn)
         Some(record) => hosts.locate(ctx, &record)?,
         None => None,
     };
-    let Some(ends) = ends.filter(TunnelEnds::have_changed) else {
+    let Some(ends) = ends.filter(CurrentTunnelEndpoints::have_endpoint_ips_changed) else {
         return Ok(());
     };
 
     let withdraw_stale_peers = |name| {
-        change_ends(ctx, &hosts, name, write_guards, |ends, before| {
+        update_tunnel_endpoints_if_moved(ctx, &hosts, name, write_guards, |ends, before| {
             let after = without_stale_peers(before, &ends.hosts);
             reconcile::record_with_current_boot_and_local_ip(
                 ctx,
@@ -74,29 +80,33 @@ pub fn follow(ctx: &Context, name: &IfName, write_guards: WriteFirewallGuardsFn)
     }
 
     let result =
-        change_ends(ctx, &hosts, name, write_guards, |ends, before| ends.build_record(ctx, before));
-    if result.is_err() && ends.hosts.iter().any(|found| found.stale_peer().is_some()) {
+        update_tunnel_endpoints_if_moved(ctx, &hosts, name, write_guards, |ends, before| {
+            ends.build_record(ctx, before)
+        });
+    if result.is_err() && ends.hosts.iter().any(|found| found.old_peer_ip_if_changed().is_some()) {
         withdraw_stale_peers(name)?;
     }
     result.map_err(|error| error.with_prefix("cannot follow its hosts"))
 }
 
-fn change_ends(
+fn update_tunnel_endpoints_if_moved(
     ctx: &Context,
     hosts: &Hosts,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
-    build_record: impl FnOnce(&TunnelEnds, &TunnelRecord) -> Result<TunnelRecord>,
+    build_record: impl FnOnce(&CurrentTunnelEndpoints, &TunnelRecord) -> Result<TunnelRecord>,
 ) -> Result<()> {
     transition::change_tunnel(ctx, name, write_guards, |before| {
-        let Some(mut ends) = hosts.locate(ctx, before)?.filter(TunnelEnds::have_changed) else {
+        let Some(mut ends) =
+            hosts.locate(ctx, before)?.filter(CurrentTunnelEndpoints::have_endpoint_ips_changed)
+        else {
             return Ok(None);
         };
         let after = build_record(&ends, before)?;
 
         // Files may name a peer that is only now found to be a host.
         for found in &ends.hosts {
-            if let Some(address) = found.stale_peer() {
+            if let Some(address) = found.old_peer_ip_if_changed() {
                 ends.history.remember(&[TunnelHost {
                     address,
                     absent: false,
@@ -113,15 +123,15 @@ fn change_ends(
 
 /// What the other hosts' records mean for this host's tunnels.
 #[derive(Debug, Default)]
-pub struct HostsSurvey {
+pub struct PendingTunnelPeerUpdates {
     /// Whether [`note`] has something to write.
     pub has_unnoted_hosts: bool,
     /// Whether [`follow`] has something to change.
     pub has_stale_ends: bool,
 }
 
-pub fn survey(ctx: &Context) -> Result<HostsSurvey> {
-    let mut survey = HostsSurvey::default();
+pub fn survey(ctx: &Context) -> Result<PendingTunnelPeerUpdates> {
+    let mut survey = PendingTunnelPeerUpdates::default();
     let tunnels = ctx.registry()?.tunnels()?;
     if tunnels.is_empty() {
         return Ok(survey);
@@ -130,8 +140,8 @@ pub fn survey(ctx: &Context) -> Result<HostsSurvey> {
     let hosts = Hosts::read(ctx)?;
     for record in &tunnels {
         if let Some(ends) = hosts.locate(ctx, record)? {
-            survey.has_unnoted_hosts |= !ends.are_noted_in(record);
-            survey.has_stale_ends |= ends.have_changed();
+            survey.has_unnoted_hosts |= !ends.are_peer_hosts_already_recorded(record);
+            survey.has_stale_ends |= ends.have_endpoint_ips_changed();
         }
     }
     Ok(survey)
@@ -150,14 +160,17 @@ pub fn note(ctx: &Context) -> Result<()> {
 
     let hosts = Hosts::read(ctx)?;
     for listed in &tunnels {
-        if hosts.locate(ctx, listed)?.is_some_and(|ends| !ends.are_noted_in(listed)) {
-            note_hosts_of_tunnel(ctx, &hosts, &listed.name)?;
+        if hosts
+            .locate(ctx, listed)?
+            .is_some_and(|ends| !ends.are_peer_hosts_already_recorded(listed))
+        {
+            record_which_hosts_the_peers_are(ctx, &hosts, &listed.name)?;
         }
     }
     Ok(())
 }
 
-fn note_hosts_of_tunnel(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<()> {
+fn record_which_hosts_the_peers_are(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     // A change of the bridge's MTU rewrites the record under the bridge's lock alone.
     let bridge = ctx.registry()?.tunnel(name)?.and_then(|record| record.bridge);
@@ -186,7 +199,7 @@ fn note_hosts_of_tunnel(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<(
     ctx.registry()?.update_record(&record, &noted)
 }
 
-pub fn note_or_warn(ctx: &Context) {
+pub fn record_peer_hosts_of_tunnels_or_warn(ctx: &Context) {
     if let Err(error) = note(ctx) {
         ctx.warn(format!("cannot note which hosts the tunnels lead to: {error}"));
     }

@@ -7,7 +7,7 @@ use crate::tunnel::history_file;
 use crate::tunnel::host_ends::Hosts;
 use netpipe_base::{Result, command};
 use netpipe_context::{Context, links};
-use netpipe_plan::tunnel_hosts::NamedPeer;
+use netpipe_plan::tunnel_hosts::UserSpecifiedTunnelPeer;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, escape_and_truncate};
 
@@ -17,10 +17,10 @@ fn find_record(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
 }
 
 /// Returns the request of a file or hook with the present addresses of the hosts that it names.
-pub fn resolve_named_addresses(ctx: &Context, named: &TunnelSpec) -> Result<TunnelSpec> {
+pub fn update_request_to_current_host_ips(ctx: &Context, named: &TunnelSpec) -> Result<TunnelSpec> {
     let mut spec = named.clone();
     let record = find_record(ctx, &spec.name)?;
-    let group = record.as_ref().filter(|record| !record.has_listed_peers());
+    let group = record.as_ref().filter(|record| !record.is_not_multicast_tunnel());
     if spec.group.is_some() || (spec.remote.is_none() && group.is_some()) {
         return Ok(spec);
     }
@@ -40,12 +40,13 @@ pub fn resolve_named_addresses(ctx: &Context, named: &TunnelSpec) -> Result<Tunn
     encap.local = spec.local.or(recorded_local);
 
     let finder = hosts.finder(ctx, &history, &encap);
-    let peers = finder.resolve_named(record.as_ref(), &Vec::from_iter(named.remotes()));
+    let peers =
+        finder.resolve_peer_addresses_to_hosts(record.as_ref(), &Vec::from_iter(named.remotes()));
     for peer in &peers {
-        warn_if_outdated(ctx, &spec.name, peer);
+        warn_if_peer_host_changed_address(ctx, &spec.name, peer);
     }
 
-    let mut remotes = peers.iter().filter_map(NamedPeer::peer);
+    let mut remotes = peers.iter().filter_map(UserSpecifiedTunnelPeer::peer);
     if named.remote.is_some() {
         spec.remote = remotes.next();
     }
@@ -61,38 +62,50 @@ fn is_own_address(ctx: &Context, address: IpAddr) -> Result<bool> {
 }
 
 /// Returns the peer that a hook means by `address`.
-pub fn resolve_named_peer(ctx: &Context, tunnel: &IfName, address: IpAddr) -> Result<NamedPeer> {
+pub fn resolve_peer_ip_to_current_host(
+    ctx: &Context,
+    tunnel: &IfName,
+    address: IpAddr,
+) -> Result<UserSpecifiedTunnelPeer> {
     let Some(record) = find_record(ctx, tunnel)? else {
         return Ok(address.into());
     };
-    let peer = find_among_hosts(ctx, &Hosts::read(ctx)?, &record, address)?;
-    warn_if_outdated(ctx, tunnel, &peer);
+    let peer = resolve_peer_ip_among_given_hosts(ctx, &Hosts::read(ctx)?, &record, address)?;
+    warn_if_peer_host_changed_address(ctx, tunnel, &peer);
     Ok(peer)
 }
 
-/// Like [`resolve_named_peer`], but reads no other host's records. That suffices for a peer that the
+/// Like [`resolve_peer_ip_to_current_host`], but reads no other host's records. That suffices for a peer that the
 /// tunnel has or had.
-pub fn find_named_peer(ctx: &Context, record: &TunnelRecord, address: IpAddr) -> Result<NamedPeer> {
-    find_among_hosts(ctx, &Hosts::default(), record, address)
+pub fn resolve_peer_ip_from_tunnel_history(
+    ctx: &Context,
+    record: &TunnelRecord,
+    address: IpAddr,
+) -> Result<UserSpecifiedTunnelPeer> {
+    resolve_peer_ip_among_given_hosts(ctx, &Hosts::default(), record, address)
 }
 
-fn find_among_hosts(
+fn resolve_peer_ip_among_given_hosts(
     ctx: &Context,
     hosts: &Hosts,
     record: &TunnelRecord,
     address: IpAddr,
-) -> Result<NamedPeer> {
-    if !record.has_listed_peers() {
+) -> Result<UserSpecifiedTunnelPeer> {
+    if !record.is_not_multicast_tunnel() {
         return Ok(address.into());
     }
     let history = history_file::read(ctx, &record.name)?;
     let finder = hosts.finder(ctx, &history, &record.encap);
-    let peer = finder.resolve_named(Some(record), &[address]).pop();
+    let peer = finder.resolve_peer_addresses_to_hosts(Some(record), &[address]).pop();
     Ok(peer.unwrap_or_else(|| address.into()))
 }
 
-fn warn_if_outdated(ctx: &Context, tunnel: &IfName, peer: &NamedPeer) {
-    let NamedPeer { named, host } = peer;
+fn warn_if_peer_host_changed_address(
+    ctx: &Context,
+    tunnel: &IfName,
+    peer: &UserSpecifiedTunnelPeer,
+) {
+    let UserSpecifiedTunnelPeer { named, host } = peer;
     let Some(host) = host.as_ref().filter(|host| host.peer() != Some(*named)) else {
         return;
     };
@@ -107,7 +120,7 @@ fn warn_if_outdated(ctx: &Context, tunnel: &IfName, peer: &NamedPeer) {
 
 /// Runs a command that names `addresses` as peers. From then on, files and hooks no longer mean the
 /// hosts that have left those addresses.
-pub fn with_literal_peers<T>(
+pub fn run_and_unbind_peer_ips_from_old_hosts<T>(
     ctx: &Context,
     name: &IfName,
     addresses: &[IpAddr],
@@ -118,12 +131,13 @@ pub fn with_literal_peers<T>(
     let before = history_file::read(ctx, name)?;
     let mut history = before.clone();
     for &address in addresses {
-        let is_kept_host = record.iter().any(|record| record.host_at(address).is_some());
+        let is_kept_host =
+            record.iter().any(|record| record.find_host_by_peer_address(address).is_some());
         let mut endpoints = hosts.endpoints.values();
-        let was_left = before.hosts_once_at(address).next().is_some()
+        let was_left = before.hosts_that_have_had_address(address).next().is_some()
             || endpoints.any(|host| host.has_left(address));
         if was_left && !is_kept_host {
-            history.name_anew(address);
+            history.detach_address_from_past_hosts(address);
         }
     }
     if history == before {

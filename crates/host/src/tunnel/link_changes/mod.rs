@@ -42,7 +42,7 @@ impl TunnelLinkState {
     }
 
     /// Returns the index of the link in `desired_links` that sends to the same address.
-    fn position_in(&self, desired_links: &[TunnelRecord]) -> Option<usize> {
+    fn index_of_link_with_same_remote(&self, desired_links: &[TunnelRecord]) -> Option<usize> {
         desired_links.iter().position(|desired| desired.encap.remote == self.remote())
     }
 }
@@ -70,7 +70,8 @@ pub(super) fn plan_links_from_old_to_new_record(
 
     if after.ovs {
         // Ports that replace deleted ones are planned as if their names were free.
-        let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
+        let existing_policy =
+            ExistingTunnelPolicy::ignore_existing_tunnel_if_replaced(recreates_links);
         steps.extend(ovs_tunnel::plan_create_or_update_ports(ctx, before, after, existing_policy)?);
     } else {
         steps.extend(plan_kernel_links(ctx, before, after)?);
@@ -78,7 +79,9 @@ pub(super) fn plan_links_from_old_to_new_record(
 
     // If another peer becomes the first one, point the first Open vSwitch port at that peer before
     // any port is deleted.
-    if has_promoted_peer && let Some(local) = find_local_ip_for_takeover(ctx, before, after)? {
+    if has_promoted_peer
+        && let Some(local) = find_source_ip_for_new_first_ovs_peer(ctx, before, after)?
+    {
         plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
     }
     Ok(steps)
@@ -90,7 +93,7 @@ fn plan_ovs_related_deletions(
     after: &TunnelRecord,
 ) -> Result<PlannedDeletions> {
     if before.ovs {
-        plan_old_port_deletions(ctx, before, after)
+        plan_old_ovs_port_deletions(ctx, before, after)
     } else if after.ovs {
         plan_old_kernel_link_deletions(ctx, before)
     } else {
@@ -118,7 +121,7 @@ fn plan_kernel_links(
 
 /// Returns the local address from which the first Open vSwitch port reaches the new first peer.
 /// Returns `None` if the peer is unreachable, or if the change adds or drops `--local`.
-fn find_local_ip_for_takeover(
+fn find_source_ip_for_new_first_ovs_peer(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -136,12 +139,12 @@ fn find_local_ip_for_takeover(
     Ok(path.ok().and_then(|path| path.local))
 }
 
-fn plan_old_port_deletions(
+fn plan_old_ovs_port_deletions(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
 ) -> Result<PlannedDeletions> {
-    let old_links = before.per_link_records();
+    let old_links = before.split_into_record_per_link();
     let new_bridge = after.bridge.as_ref().map(IfName::as_str);
 
     let mut deletions = PlannedDeletions::default();
@@ -173,7 +176,7 @@ fn plan_old_kernel_link_deletions(
     let kernel_states =
         underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
     Ok(PlannedDeletions {
-        steps: before.per_link_records().iter().map(plan::delete_link_step).collect(),
+        steps: before.split_into_record_per_link().iter().map(plan::delete_link_step).collect(),
         recreates_links: kernel_states.iter().any(|state| state.tunnel.is_some()),
         has_promoted_peer: false,
     })
@@ -237,16 +240,18 @@ fn read_old_and_new_link_states(
     after: &TunnelRecord,
 ) -> Result<Vec<TunnelLinkState>> {
     let netlink = &mut ctx.open_host_netlink()?;
-    let removed_links =
-        before.per_link_records().into_iter().filter(|link| !after.has_link(link.name.as_str()));
+    let removed_links = before
+        .split_into_record_per_link()
+        .into_iter()
+        .filter(|link| !after.has_link(link.name.as_str()));
 
     let mut link_states = Vec::new();
-    for link in after.per_link_records().into_iter().chain(removed_links) {
+    for link in after.split_into_record_per_link().into_iter().chain(removed_links) {
         // Compare each link with the new record's bridge and underlay device, and look for the old
         // routes as well as the new ones, so that obsolete routes are found.
         let record = TunnelRecord {
             bridge: after.bridge.clone(),
-            dev: after.bound_dev().cloned(),
+            dev: after.bound_underlay_device().cloned(),
             routes: [&before.routes[..], &after.routes].concat(),
             ..link
         };
@@ -273,7 +278,8 @@ fn is_link_reusable(
     // that it should have. A GRE link is reused only if they are equal, because a command that was
     // killed while pointing it at another peer may have left the wrong device.
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
-        || (before.bound_dev() == after.bound_dev() && !after.encap.kind.is_gre());
+        || (before.bound_underlay_device() == after.bound_underlay_device()
+            && !after.encap.kind.is_gre());
 
     // If the bridge changes, the link is reusable only if it is already where it should be: in the
     // new bridge, or in none.
@@ -362,7 +368,7 @@ fn plan_kernel_tunnel_link_changes(
     after: &TunnelRecord,
     mut existing_links: Vec<TunnelLinkState>,
 ) -> Vec<Step> {
-    let desired_links = after.per_link_records();
+    let desired_links = after.split_into_record_per_link();
     // The state that each desired link will have after the steps planned so far. A desired link
     // counts as missing until an existing link is assigned to it.
     let mut planned_states = Vec::new();
@@ -382,13 +388,13 @@ fn plan_kernel_tunnel_link_changes(
         }
 
         let is_first_link = link.record.name == after.name;
-        let loses_its_peer = link.position_in(&desired_links).is_none();
+        let loses_its_peer = link.index_of_link_with_same_remote(&desired_links).is_none();
         if is_first_link && loses_its_peer && !first_peer_has_link {
             in_place_changes.extend(plan_and_simulate_remote_change(&mut link.kernel_state, after));
         }
 
         // Look the link up again, because its simulated remote address may have changed.
-        let Some(index) = link.position_in(&desired_links) else {
+        let Some(index) = link.index_of_link_with_same_remote(&desired_links) else {
             deletions.push(plan::delete_link_step(&link.record));
             continue;
         };
@@ -397,7 +403,7 @@ fn plan_kernel_tunnel_link_changes(
     }
 
     if first_peer_has_link && let Some(first_link_state) = planned_states.first_mut() {
-        forget_flood_entry_of_demoted_peer(before, after, first_link_state);
+        treat_old_remote_flood_entry_as_missing(before, after, first_link_state);
     }
 
     // Delete first, so that the names are free for the renames and for the new links.
@@ -408,7 +414,7 @@ fn plan_kernel_tunnel_link_changes(
 /// If the former first peer stays as an additional peer, treats its VXLAN flood entry as missing,
 /// so that it is added again. A command that was killed while changing the link's remote may have
 /// left only its temporary stand-in for the entry, which looks like a regular entry.
-fn forget_flood_entry_of_demoted_peer(
+fn treat_old_remote_flood_entry_as_missing(
     before: &TunnelRecord,
     after: &TunnelRecord,
     first_link_state: &mut TunnelKernelState,
@@ -427,7 +433,7 @@ fn plan_link_configuration(
     after: &TunnelRecord,
     states: &[TunnelKernelState],
 ) -> Vec<Step> {
-    let additions = plan::converge_all_links_steps(before, after, states);
+    let additions = plan::plan_converging_all_tunnel_links(before, after, states);
     // If the first link is created anew, it has no old peers, routes or addresses to remove.
     let kept_first_link = states.first().filter(|state| plan::link_matches_record(after, state));
     let Some(first_link_state) = kept_first_link else {

@@ -37,7 +37,7 @@ fn build_links(record: &TunnelRecord) -> Vec<TunnelLinkState> {
         TunnelLinkState { record, kernel_state }
     };
 
-    record.per_link_records().into_iter().map(build_link).collect()
+    record.split_into_record_per_link().into_iter().map(build_link).collect()
 }
 
 /// Returns the names of the planned tunnel steps. The lists hold the last bytes of the peers'

@@ -15,7 +15,10 @@ fn everything_is_allowed_while_authentication_is_off() {
 
     assert_eq!(state.check_admin(&anonymous), Ok(()));
     assert_eq!(state.check_authenticated(&anonymous), Ok(()));
-    assert_eq!(state.check_range(&anonymous, b"a", b"", PermissionType::ReadWrite), Ok(()));
+    assert_eq!(
+        state.check_key_range_permission(&anonymous, b"a", b"", PermissionType::ReadWrite),
+        Ok(())
+    );
     assert_eq!(state.user_list(&anonymous), Ok(Vec::new()));
 }
 
@@ -45,28 +48,39 @@ fn a_range_needs_the_right_for_all_of_it() {
         ("k\0", "", Read, false),
         ("z", "", Read, false),
     ] {
-        let result = state.check_range(&alice, key.as_bytes(), end.as_bytes(), access);
+        let result =
+            state.check_key_range_permission(&alice, key.as_bytes(), end.as_bytes(), access);
         let expected = if allowed { Ok(()) } else { denied.clone() };
         assert_eq!(result, expected, "{key:?} {end:?} {access:?}");
     }
 
     let root = build_identity(&state, "root");
-    assert_eq!(state.check_range(&root, b"\0", b"\0", PermissionType::ReadWrite), Ok(()));
+    assert_eq!(
+        state.check_key_range_permission(&root, b"\0", b"\0", PermissionType::ReadWrite),
+        Ok(())
+    );
 
     let bob = build_identity(&state, "bob");
-    assert_eq!(state.check_range(&bob, b"a", b"", Read), denied);
+    assert_eq!(state.check_key_range_permission(&bob, b"a", b"", Read), denied);
 
     let anonymous = UserIdentity::anonymous();
-    assert_eq!(state.check_range(&anonymous, b"a", b"", Read), Err(EtcdError::UserEmpty));
-    assert_eq!(state.check_range(&UserIdentity::internal(), b"a", b"", Write), Ok(()));
+    assert_eq!(
+        state.check_key_range_permission(&anonymous, b"a", b"", Read),
+        Err(EtcdError::UserEmpty)
+    );
+    assert_eq!(
+        state.check_key_range_permission(&UserIdentity::internal(), b"a", b"", Write),
+        Ok(())
+    );
 }
 
 #[test]
 fn rights_are_as_of_the_moment_they_are_used() {
     let mut state = sample_enabled_state();
     let alice = build_identity(&state, "alice");
-    let read =
-        |state: &AuthState, identity| state.check_range(identity, b"a", b"", PermissionType::Read);
+    let read = |state: &AuthState, identity| {
+        state.check_key_range_permission(identity, b"a", b"", PermissionType::Read)
+    };
     assert_eq!(read(&state, &alice), Ok(()));
 
     // Adding a user increments the auth revision, so an identity from before is rejected.
@@ -87,14 +101,14 @@ fn rights_are_as_of_the_moment_they_are_used() {
     let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
     apply_commands(&mut state, [narrow]);
     let alice = build_identity(&state, "alice");
-    let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
+    let write = state.check_key_range_permission(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
 
     let delete_role = AuthCommand::RoleDelete { name: "writer".to_owned() };
     apply_commands(&mut state, [delete_role]);
     let alice = build_identity(&state, "alice");
     assert_eq!(state.user_get(&alice, "alice"), Ok(vec!["reader".to_owned()]));
-    let read = state.check_range(&alice, b"k", b"", PermissionType::Read);
+    let read = state.check_key_range_permission(&alice, b"k", b"", PermissionType::Read);
     assert_eq!(read, Err(EtcdError::PermissionDenied));
 }
 
@@ -148,8 +162,9 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         })
     };
     let denied = Err(EtcdError::PermissionDenied);
-    let attach =
-        |lease| StateMachineOperation::Txn(Txn::unconditional([Op::put_leased("b", "", lease)]));
+    let attach = |lease| {
+        StateMachineOperation::Txn(Txn::unconditional([Op::put_op_with_lease("b", "", lease)]))
+    };
     let revoke = StateMachineOperation::LeaseRevoke;
 
     for (change, allowed) in [
@@ -161,8 +176,16 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         (revoke(3), true),
     ] {
         let expected = if allowed { Ok(()) } else { denied.clone() };
-        assert_eq!(state.check_change(&alice, &change, &leases), expected, "{change:?}");
-        assert_eq!(state.check_change(&root, &change, &leases), Ok(()), "{change:?}");
+        assert_eq!(
+            state.check_state_change_permission(&alice, &change, &leases),
+            expected,
+            "{change:?}"
+        );
+        assert_eq!(
+            state.check_state_change_permission(&root, &change, &leases),
+            Ok(()),
+            "{change:?}"
+        );
     }
 
     // An anonymous client is refused even where no key is affected.
@@ -172,13 +195,18 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         StateMachineOperation::LeaseGrant { id: 7, ttl: 9 },
         StateMachineOperation::Compact(2),
     ] {
-        let result = state.check_change(&anonymous, &change, &leases);
+        let result = state.check_state_change_permission(&anonymous, &change, &leases);
         assert_eq!(result, Err(EtcdError::UserEmpty), "{change:?}");
         let internal = UserIdentity::internal();
-        assert_eq!(state.check_change(&internal, &change, &leases), Ok(()), "{change:?}");
+        assert_eq!(
+            state.check_state_change_permission(&internal, &change, &leases),
+            Ok(()),
+            "{change:?}"
+        );
     }
 
-    let compact = state.check_change(&alice, &StateMachineOperation::Compact(2), &leases);
+    let compact =
+        state.check_state_change_permission(&alice, &StateMachineOperation::Compact(2), &leases);
     assert_eq!(compact, denied);
     let read_result = state.check_lease_read(&alice, &[b"a".to_vec(), b"c".to_vec()]);
     assert_eq!(read_result, denied);

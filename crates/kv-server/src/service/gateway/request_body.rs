@@ -107,7 +107,7 @@ impl JsonMessageReader {
         if !may_be_complete && !self.body_ended {
             return Ok(None);
         }
-        match self.first_value_len()? {
+        match self.byte_len_of_first_json_value()? {
             Some(length) => self.take_message(length).map(Some),
             None => Ok(None),
         }
@@ -115,7 +115,7 @@ impl JsonMessageReader {
 
     /// Returns the length of the first JSON value, including leading whitespace, or `None` if the
     /// value is incomplete.
-    fn first_value_len(&self) -> Result<Option<usize>, String> {
+    fn byte_len_of_first_json_value(&self) -> Result<Option<usize>, String> {
         let mut values =
             serde_json::Deserializer::from_slice(&self.buffer).into_iter::<IgnoredAny>();
         match values.next() {

@@ -60,7 +60,7 @@ impl GrpcCallCounters {
         self.0.get(path).map(Arc::clone)
     }
 
-    pub fn wrap_in_metered_body(
+    pub fn wrap_body_to_count_final_status(
         body: tonic::body::Body,
         method: Arc<GrpcMethodCounters>,
     ) -> impl Body<Data = Bytes, Error = Status> + Send {

@@ -98,7 +98,7 @@ impl WatchDispatcher {
         inner.streams.values().map(|stream| stream.lock_state().unsynced.len()).sum()
     }
 
-    pub fn create_stream(&self) -> Arc<SharedWatchStream> {
+    pub fn register_new_watch_stream(&self) -> Arc<SharedWatchStream> {
         let mut inner = lock_ignoring_poison(&self.inner);
         let stream_id = inner.next_stream;
         inner.next_stream += 1;

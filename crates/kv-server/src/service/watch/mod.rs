@@ -17,7 +17,7 @@ pub use self::dispatcher::WatchDispatcher;
 use self::index::WatchedKeyRange;
 pub use self::response_stream::{WatchResponseStream, split_into_fragments};
 use self::stream_state::{SharedWatchStream, WatchSpec};
-use super::request_router::too_large_error_to_grpc_go;
+use super::request_router::reword_too_large_error_like_grpc_go;
 use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
 use crate::auth::{PermissionType, RequestCredentials};
@@ -40,7 +40,7 @@ impl Watch for EtcdServices {
     ) -> GrpcResult<WatchResponseStream> {
         let handler = WatchRequestHandler {
             credentials: self.extract_credentials(&request),
-            stream: self.watch_dispatcher.create_stream(),
+            stream: self.watch_dispatcher.register_new_watch_stream(),
             services: self.clone(),
         };
         let shared_stream = Arc::clone(&handler.stream);
@@ -72,7 +72,7 @@ impl WatchRequestHandler {
             let result = match requests.message().await {
                 Ok(Some(request)) => self.handle_request(request).await,
                 Ok(None) => return,
-                Err(status) => Err(too_large_error_to_grpc_go(&status).unwrap_or(status)),
+                Err(status) => Err(reword_too_large_error_like_grpc_go(&status).unwrap_or(status)),
             };
             if let Err(status) = result {
                 return self.stream.end_with_error(status);
@@ -159,7 +159,12 @@ impl WatchRequestHandler {
 
         let identity = auth.identify_user(&self.credentials).await?;
         let key = normalize_empty_key(&create.key);
-        auth.state().check_range(&identity, &key, &create.range_end, PermissionType::Read)
+        auth.state().check_key_range_permission(
+            &identity,
+            &key,
+            &create.range_end,
+            PermissionType::Read,
+        )
     }
 
     fn send_create_rejection(&self, cancel_reason: String) {

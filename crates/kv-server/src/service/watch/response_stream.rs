@@ -75,7 +75,7 @@ impl Stream for WatchResponseStream {
             if let Some(response) = this.pop_queued_response() {
                 return Poll::Ready(Some(Ok(response)));
             }
-            match this.catch_up_next_watcher() {
+            match this.replay_history_for_unsynced_watcher() {
                 CatchUpStep::Response(response) => return Poll::Ready(Some(Ok(response))),
                 CatchUpStep::NoResponse => {
                     // Yield to other tasks between batches, because the history may be long.
@@ -84,11 +84,11 @@ impl Stream for WatchResponseStream {
                 }
                 CatchUpStep::AllSynced => {}
             }
-            if let Some(response) = this.take_requested_progress() {
+            if let Some(response) = this.take_reply_to_progress_request() {
                 return Poll::Ready(Some(Ok(response)));
             }
 
-            if let Err(status) = ready!(this.poll_for_work(cx)) {
+            if let Err(status) = ready!(this.poll_until_something_to_send(cx)) {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
             }
@@ -148,8 +148,11 @@ impl WatchResponseStream {
             start_revision: start,
         };
 
-        let response_stream =
-            Self::new(services.clone(), services.watch_dispatcher.create_stream(), None);
+        let response_stream = Self::new(
+            services.clone(),
+            services.watch_dispatcher.register_new_watch_stream(),
+            None,
+        );
         let dispatcher = &services.watch_dispatcher;
         let state_machine = services.node.state_machine();
         let any_free_id = 0;
@@ -170,12 +173,12 @@ impl WatchResponseStream {
     }
 
     /// Waits until there may be something to send. Returns the error that ends the stream, if any.
-    fn poll_for_work(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+    fn poll_until_something_to_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let mut state = self.stream.lock_state();
         if let Some(status) = state.error.take() {
             return Poll::Ready(Err(status));
         }
-        if state.has_work() {
+        if state.has_anything_to_send() {
             return Poll::Ready(Ok(()));
         }
 
@@ -197,7 +200,7 @@ impl WatchResponseStream {
         loop {
             match state.pop_queued_item()? {
                 WatchQueueItem::Control(response) => {
-                    self.stream.notify_queue_space(&state);
+                    self.stream.wake_waiter_if_queue_has_space(&state);
                     return Some(response);
                 }
                 WatchQueueItem::Events(id, batch, selection) => {
@@ -213,7 +216,12 @@ impl WatchResponseStream {
                         .selected_events(&selection)
                         .map(|event| event_to_proto(event, &spec))
                         .collect();
-                    return Some(self.start_event_response(id, batch.revision, events, &spec));
+                    return Some(self.build_response_and_queue_fragments(
+                        id,
+                        batch.revision,
+                        events,
+                        &spec,
+                    ));
                 }
             }
         }
@@ -221,7 +229,7 @@ impl WatchResponseStream {
 
     /// Builds a response with `events`. If it must be fragmented, returns the first fragment and
     /// keeps the rest in `pending_responses`.
-    fn start_event_response(
+    fn build_response_and_queue_fragments(
         &mut self,
         watch_id: i64,
         revision: Revision,
@@ -243,7 +251,7 @@ impl WatchResponseStream {
         self.pending_responses.pop_front().unwrap_or_default()
     }
 
-    fn catch_up_next_watcher(&mut self) -> CatchUpStep {
+    fn replay_history_for_unsynced_watcher(&mut self) -> CatchUpStep {
         let (id, spec, start_revision) = {
             let mut state = self.stream.lock_state();
             let Some(id) = state.unsynced.pop_front() else {
@@ -259,7 +267,7 @@ impl WatchResponseStream {
         // Advance the watcher under the state machine's lock, so that it misses no event.
         let result = self.services.node.state_machine().with_reader(|reader| {
             let history = read_past_events_batch(reader, &spec, start_revision)?;
-            self.advance_watcher_past(id, &history);
+            self.advance_watcher_past_history_batch(id, &history);
             Ok(history)
         });
 
@@ -268,8 +276,12 @@ impl WatchResponseStream {
             // same.
             Ok(history) if history.events.is_empty() => CatchUpStep::NoResponse,
             Ok(history) => {
-                let response =
-                    self.start_event_response(id, history.revision, history.events, &spec);
+                let response = self.build_response_and_queue_fragments(
+                    id,
+                    history.revision,
+                    history.events,
+                    &spec,
+                );
                 CatchUpStep::Response(response)
             }
             Err(KvError::Compacted) => match self.cancel_compacted_watcher(id) {
@@ -285,7 +297,7 @@ impl WatchResponseStream {
 
     /// Advances the watcher `id` past the events in `history`. If it is still behind the current
     /// revision, queues it for another read of history.
-    fn advance_watcher_past(&self, id: i64, history: &HistoryBatch) {
+    fn advance_watcher_past_history_batch(&self, id: i64, history: &HistoryBatch) {
         let mut state = self.stream.lock_state();
         let Some(watcher) = state.watchers.get_mut(&id) else {
             return;
@@ -331,7 +343,7 @@ impl WatchResponseStream {
     /// or events are still outstanding. The request is dropped without a response if no watcher is
     /// active, or a watcher starts at a future revision. A store that cannot be read ends the
     /// stream.
-    fn take_requested_progress(&mut self) -> Option<WatchResponse> {
+    fn take_reply_to_progress_request(&mut self) -> Option<WatchResponse> {
         if !self.stream.lock_state().progress_requested {
             return None;
         }

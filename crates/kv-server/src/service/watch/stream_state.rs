@@ -147,7 +147,7 @@ impl WatchStreamState {
         match &item {
             WatchQueueItem::Control(_) => self.queued_control_responses -= 1,
             WatchQueueItem::Events(_, batch, selection) => {
-                self.queue_bytes -= batch.selected_size_bytes(selection);
+                self.queue_bytes -= batch.estimate_selected_events_bytes(selection);
             }
         }
         Some(item)
@@ -160,7 +160,7 @@ impl WatchStreamState {
     /// Returns whether there is a queued item, history to read, or a progress request to answer.
     /// The task that sends the responses must not wait then, because `wake` does nothing before
     /// that task has registered its waker.
-    pub fn has_work(&self) -> bool {
+    pub fn has_anything_to_send(&self) -> bool {
         !self.is_idle() || self.progress_requested
     }
 
@@ -201,7 +201,7 @@ impl WatchStreamState {
         let queue_bytes = &mut self.queue_bytes;
         self.queue.retain(|item| match item {
             WatchQueueItem::Events(watcher_id, batch, selection) if *watcher_id == id => {
-                *queue_bytes -= batch.selected_size_bytes(selection);
+                *queue_bytes -= batch.estimate_selected_events_bytes(selection);
                 false
             }
             _ => true,
@@ -243,7 +243,7 @@ impl SharedWatchStream {
         }
     }
 
-    pub fn notify_queue_space(&self, state: &WatchStreamState) {
+    pub fn wake_waiter_if_queue_has_space(&self, state: &WatchStreamState) {
         if state.queued_control_responses < MAX_QUEUED_CONTROL_RESPONSES {
             self.queue_space.notify_one();
         }
@@ -329,7 +329,9 @@ impl SharedWatchStream {
             return;
         }
 
-        let Some(filtered_selection) = batch.filter_selection(selection, &watcher.spec) else {
+        let Some(filtered_selection) =
+            batch.apply_watch_filters_to_selection(selection, &watcher.spec)
+        else {
             // The filters leave nothing to send, so this revision is done.
             watcher.next_revision = batch.revision + 1;
             return;
@@ -342,7 +344,7 @@ impl SharedWatchStream {
         }
 
         watcher.next_revision = batch.revision + 1;
-        state.queue_bytes += batch.selected_size_bytes(&filtered_selection);
+        state.queue_bytes += batch.estimate_selected_events_bytes(&filtered_selection);
         state.queue.push_back(WatchQueueItem::Events(id, batch.clone(), filtered_selection));
         state.wake();
     }
@@ -399,13 +401,13 @@ impl RevisionEvents {
         whole_batch.iter().chain(indexed_events)
     }
 
-    fn selected_size_bytes(&self, selection: &SelectedEventIndexes) -> usize {
+    fn estimate_selected_events_bytes(&self, selection: &SelectedEventIndexes) -> usize {
         self.selected_events(selection).map(estimate_event_bytes).sum()
     }
 
     /// Narrows `selection` to the events that pass a watcher's filters. Returns `None` if no event
     /// passes.
-    fn filter_selection(
+    fn apply_watch_filters_to_selection(
         &self,
         selection: &SelectedEventIndexes,
         spec: &WatchSpec,
@@ -441,10 +443,10 @@ mod tests {
     #[test]
     fn a_progress_request_is_work_for_an_idle_stream() {
         let mut state = WatchStreamState::default();
-        assert!(!state.has_work());
+        assert!(!state.has_anything_to_send());
 
         state.progress_requested = true;
         assert!(state.is_idle());
-        assert!(state.has_work());
+        assert!(state.has_anything_to_send());
     }
 }

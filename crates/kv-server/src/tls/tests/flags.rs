@@ -132,7 +132,7 @@ fn a_listener_has_the_tls_that_its_url_asks_for() {
     let wildcard: SocketAddr = "0.0.0.0:2379".parse().unwrap();
     let loopback: SocketAddr = "127.0.0.1:2379".parse().unwrap();
     let listen = |https, address, tls: Option<&Arc<ReloadingTls>>, insecure| {
-        require_https_cert_or_loopback("--listen-client-urls", https, address, tls, insecure)
+        validate_and_select_listener_tls("--listen-client-urls", https, address, tls, insecure)
     };
 
     assert!(listen(true, wildcard, Some(&tls), false).unwrap().is_some());

@@ -18,7 +18,7 @@ fn key_exists(machine: &StateMachine, key: &str) -> bool {
 #[tokio::test]
 async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     let machine = open_in_memory();
-    let put = Txn::unconditional([Op::put_leased("leased", "x", 5)]);
+    let put = Txn::unconditional([Op::put_op_with_lease("leased", "x", 5)]);
     let grant = |id, ttl| StateMachineOperation::LeaseGrant { id, ttl };
     apply_change(&machine, 1, grant(5, 1)).await;
     apply_change(&machine, 2, grant(6, 100)).await;

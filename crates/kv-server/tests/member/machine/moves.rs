@@ -17,7 +17,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     for number in 0..400 {
         store.put(format!("key/{number}").as_bytes(), &[7; 300]).unwrap();
     }
-    store.txn(&Txn::unconditional([Op::put_leased("leased", "x", lease)])).unwrap();
+    store.txn(&Txn::unconditional([Op::put_op_with_lease("leased", "x", lease)])).unwrap();
     store.put(b"key/1", b"again").unwrap();
     store.delete(b"key/2").unwrap();
     let expected = store.range(&RangeRequest::for_prefix("")).unwrap();

@@ -46,7 +46,7 @@ async fn a_member_takes_another_ones_state_over() {
     let expected = format_full_state(&machine);
     install_snapshot_bytes(&target, &meta, &bytes).await.unwrap();
     assert_eq!(format_full_state(&target), expected);
-    assert_eq!(target.applied_position(), machine.applied_position());
+    assert_eq!(target.applied_log_id_and_membership(), machine.applied_log_id_and_membership());
 
     drop(target);
     let target = open_in_dir(target_dir.path());

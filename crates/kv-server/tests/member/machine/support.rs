@@ -163,7 +163,7 @@ pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
 }
 
 pub fn applied_index(machine: &StateMachine) -> u64 {
-    machine.applied_position().applied.map_or(0, |id| id.index)
+    machine.applied_log_id_and_membership().applied.map_or(0, |id| id.index)
 }
 
 pub fn hash_state(machine: &StateMachine) -> StoreHash {

@@ -189,8 +189,8 @@ fn another_members_log_is_refused() {
     block_on(async {
         let log = open_log(&files).unwrap();
         assert!(log.is_new() && log.owner().is_none());
-        log.persist_owner(owner).await.unwrap();
-        log.persist_owner(owner).await.unwrap();
+        log.persist_owning_member_and_cluster(owner).await.unwrap();
+        log.persist_owning_member_and_cluster(owner).await.unwrap();
     });
 
     let files = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
@@ -202,7 +202,7 @@ fn another_members_log_is_refused() {
         RaftMemberIdentity { member: 0xa2, ..owner },
     ];
     for other in others {
-        let error = block_on(log.persist_owner(other)).unwrap_err();
+        let error = block_on(log.persist_owning_member_and_cluster(other)).unwrap_err();
         assert_eq!(error.kind(), netpipe_base::ErrorKind::Conflict);
         let text = error.to_string();
         assert!(text.contains("`/log` belongs to member a1 of cluster c1"), "{text}");

@@ -8,7 +8,7 @@
 use procfs::DiskStat;
 
 use super::{CgroupMeasurements, IntegerMetricDef, metric_kind_from_name};
-use crate::stats::{FilesystemStats, HostStats};
+use crate::stats::{FilesystemStats, HostResourceUsage};
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::cgroup_stats::BlockDeviceIo;
 
@@ -88,7 +88,7 @@ fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
 }
 
 pub(super) fn append_space_and_io_metrics(
-    host: Option<&HostStats>,
+    host: Option<&HostResourceUsage>,
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
@@ -114,7 +114,7 @@ pub(super) fn append_space_and_io_metrics(
     for (suffix, help, value) in WHOLE_DISK_METRICS {
         let name = format!("container_fs_{suffix}");
         text.write_header(metric_kind_from_name(&name), &name, help);
-        host_disks.append_samples(&name, value, text);
+        host_disks.append_sample_per_mounted_filesystem(&name, value, text);
     }
 }
 
@@ -128,7 +128,7 @@ fn append_io_metric(
     let name = format!("container_fs_{suffix}");
     text.write_header(metric_kind_from_name(&name), &name, metric.help);
     if let Some(disk_value) = metric.disk_value {
-        host_disks.append_samples(&name, disk_value, text);
+        host_disks.append_sample_per_mounted_filesystem(&name, disk_value, text);
     }
 
     for (labels, cgroup) in cgroups {
@@ -155,7 +155,7 @@ struct HostDisks<'h> {
 }
 
 impl HostDisks<'_> {
-    fn find_stats(&self, number: DeviceNumber) -> Option<&DiskStat> {
+    fn find_disk_stats_by_device_number(&self, number: DeviceNumber) -> Option<&DiskStat> {
         self.stats.iter().find(|disk| (disk.major, disk.minor) == number)
     }
 
@@ -165,21 +165,25 @@ impl HostDisks<'_> {
 
     fn device_label(&self, number: DeviceNumber) -> String {
         let (major, minor) = number;
-        match self.find_stats(number) {
+        match self.find_disk_stats_by_device_number(number) {
             Some(disk) => format!("/dev/{}", disk.name),
             None => format!("{major}:{minor}"),
         }
     }
 
     /// Appends a sample for each mounted file system. It is zero for one without a block device.
-    fn append_samples(
+    fn append_sample_per_mounted_filesystem(
         &self,
         name: &str,
         value: fn(&DiskStat) -> f64,
         text: &mut MetricsTextBuilder,
     ) {
         for (labels, fs) in &self.mounted {
-            text.write_sample(name, labels, self.find_stats(fs.number).map_or(0.0, value));
+            text.write_sample(
+                name,
+                labels,
+                self.find_disk_stats_by_device_number(fs.number).map_or(0.0, value),
+            );
         }
     }
 }

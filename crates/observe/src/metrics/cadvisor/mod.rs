@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::stats::{ContainerStats, HostStats, InterfaceStats, OneWayTrafficStats, StatsReport};
+use crate::stats::{
+    ContainerStats, HostResourceUsage, InterfaceStats, OneWayTrafficStats, StatsReport,
+};
 use netpipe_base::{Result, ResultExt as _, unix_now_secs};
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::boot;
@@ -62,7 +64,7 @@ impl<'a> CgroupMeasurements<'a> {
 
     /// Reads the host's measurements, which cAdvisor reports as the root cgroup.
     fn read_host(
-        host: &'a HostStats,
+        host: &'a HostResourceUsage,
         controllers: &CgroupControllerMounts,
         files: &OpenFileCache,
     ) -> Self {
@@ -333,7 +335,7 @@ fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
         .collect()
 }
 
-fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
+fn append_machine_metrics(host: &HostResourceUsage, text: &mut MetricsTextBuilder) {
     let machine_id = read_trimmed_file("/etc/machine-id");
     let firmware_uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     // Some machines have no UUID in their firmware, or it is not readable.

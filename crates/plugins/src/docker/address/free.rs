@@ -16,7 +16,7 @@ use netpipe_tenants::ipam::container_addresses::ContainerAddressRequest;
 /// free for a router.
 const SMALL_SUBNET_MAX_ADDRESSES: usize = 7;
 
-pub(super) struct FreeAddressChoice<'a> {
+pub(super) struct FreeAddressConstraints<'a> {
     pool: &'a DockerPool,
     /// The pool's network, limited to the pool.
     pub spec: NetworkSpec,
@@ -25,7 +25,7 @@ pub(super) struct FreeAddressChoice<'a> {
     pub other_networks: Vec<NetworkName>,
 }
 
-impl<'a> FreeAddressChoice<'a> {
+impl<'a> FreeAddressConstraints<'a> {
     pub fn new(ctx: &Context, pool: &'a DockerPool, mut spec: NetworkSpec) -> Result<Self> {
         restrict_network_to_pool(&mut spec, pool);
 
@@ -52,9 +52,14 @@ impl<'a> FreeAddressChoice<'a> {
         let Self { pool, spec, .. } = self;
         let link =
             find_bridge_of_network_containing_ip(ctx, &pool.network, spec, pool.subnet.network())?;
-        let request =
-            ContainerAddressRequest::new_on_link(ctx, &pool.network, spec, note, link.as_ref())?;
-        Ok(request.with_vlan_segments(list_vlan_segments_of_pool(ctx, pool, spec)?))
+        let request = ContainerAddressRequest::new_address_request_on_link(
+            ctx,
+            &pool.network,
+            spec,
+            note,
+            link.as_ref(),
+        )?;
+        Ok(request.with_extra_vlans_to_probe(list_vlan_segments_of_pool(ctx, pool, spec)?))
     }
 }
 
@@ -82,7 +87,7 @@ fn list_unregistered_networks_in_subnet(
     subnet: IpNetwork,
 ) -> Result<Vec<NetworkName>> {
     let registered = ctx.registry()?.networks()?;
-    let mut networks: Vec<NetworkName> = ctx.records.with_allocated_addresses(|allocated| {
+    let mut networks: Vec<NetworkName> = ctx.records.read_used_ips_via_callback(|allocated| {
         allocated.networks_using_subnet(subnet).cloned().collect()
     })?;
     networks.retain(|network| !registered.iter().any(|(name, _)| name == network));

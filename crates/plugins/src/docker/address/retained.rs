@@ -45,7 +45,7 @@ pub(super) fn probe_retained_ip_and_free_if_taken(
     let ip = old_reservation.ip;
     let note = new_holder.to_note(&ctx.host);
     let link = find_bridge_of_network_containing_ip(ctx, &network, spec, ip)?;
-    let probe_request = container_addresses::ContainerAddressRequest::new_on_link(
+    let probe_request = container_addresses::ContainerAddressRequest::new_address_request_on_link(
         ctx,
         &network,
         spec,
@@ -77,7 +77,7 @@ pub(super) fn find_ip_retained_for_container<'a>(
 ) -> Option<ReusableReservation<'a>> {
     let reservation = reservations
         .iter()
-        .find(|reservation| is_retained_for(reservation, new_holder, requester))?;
+        .find(|reservation| is_ip_retained_for_requester(reservation, new_holder, requester))?;
 
     let mut new_holder = new_holder.clone();
     if requester.ip.is_some() && requester.name.is_none() {
@@ -88,7 +88,7 @@ pub(super) fn find_ip_retained_for_container<'a>(
     Some(ReusableReservation { reservation, new_holder })
 }
 
-fn is_retained_for(
+fn is_ip_retained_for_requester(
     reservation: &ContainerIpReservation,
     new_holder: &DockerContainerReservation,
     requester: &RequestingContainer<'_>,
@@ -122,7 +122,7 @@ pub(super) fn take_ip_of_remote_stopped_container(
     let new_note = new_holder.to_note(&ctx.host);
 
     for (ip, old_note) in
-        registry.remote_stopped_container_ips(network, requested_ip, &new_holder.name)?
+        registry.ips_kept_for_remote_stopped_containers(network, requested_ip, &new_holder.name)?
     {
         // Replacing the note fails if someone else has changed the reservation meanwhile.
         if pool.subnet.contains(ip)

@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
-use super::delete::{delete, delete_endpoints_of_exited_containers, retry_after_deleting_stale};
+use super::delete::{
+    delete, delete_endpoints_of_exited_containers, retry_conflict_after_endpoint_cleanup,
+};
 use super::options::EndpointOptions;
 use super::{DockerDriverRequest, EndpointInterface};
 use crate::docker::network::unmanaged_mirror;
@@ -68,7 +70,7 @@ pub fn create(
         Some((name, spec)) => {
             link_request.attach_to_tenant(driver, ctx, name, spec, &offered_addresses)
         }
-        None => link_request.attach_with_offered_addresses(ctx, &offered_addresses),
+        None => link_request.attach_with_docker_assigned_ips(ctx, &offered_addresses),
     };
     let record =
         attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &request.endpoint))?;
@@ -123,7 +125,7 @@ struct EndpointLinkRequest<'a> {
 }
 
 impl EndpointLinkRequest<'_> {
-    fn attach_with_offered_addresses(
+    fn attach_with_docker_assigned_ips(
         &self,
         ctx: &Context,
         offered: &[IpNetwork],
@@ -169,7 +171,7 @@ impl EndpointLinkRequest<'_> {
                     conflict_count,
                 )
             };
-            let chosen = retry_after_deleting_stale(driver, ctx, choose)?;
+            let chosen = retry_conflict_after_endpoint_cleanup(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local_address) {
                 // Another container just took one of the chosen addresses, so choose again.
                 Err(error)
@@ -199,7 +201,7 @@ impl EndpointLinkRequest<'_> {
 
         let args_with_addresses = AttachLinkArgs { addresses: to_address_args(addresses)?, ..args };
         let request = attach::build_request(ctx, driver_call.target.clone(), args_with_addresses)?;
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
+        let ctx = &ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call));
         let wait_for_container = None;
         Ok(attach::attach_target(ctx, &request, wait_for_container)?.record)
     }

@@ -22,7 +22,7 @@ pub fn has_container_exited(driver: &DockerDriver, endpoint: &str) -> bool {
 
 /// Spares Docker moving the link back to the host after `Leave`, for which the kernel waits for RCU.
 /// Docker ignores a missing link (`releaseOSSboxResources` in libnetwork).
-pub fn delete_if_veth(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
+pub fn delete_endpoint_if_veth(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
     let record = records::find_endpoint_attachment(ctx, endpoint)?;
     if record.is_some_and(|record| record.host_ifname.is_some()) {
         delete(driver, ctx, endpoint)?;
@@ -52,8 +52,12 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         // `Join` has written a table into a container that the record does not name yet.
         if record.awaits_engine_move()
             && let Some(Ok(netns)) = sandbox.as_deref().map(Netns::open)
-            && let Err(error) =
-                container_guard::release_guard(ctx, &record, &labels.unwrap_or_default(), &netns)
+            && let Err(error) = container_guard::sync_container_filter_after_detach(
+                ctx,
+                &record,
+                &labels.unwrap_or_default(),
+                &netns,
+            )
         {
             ctx.warn(error.to_string());
         }
@@ -97,7 +101,7 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         sandbox,
         ..records::driver_call_for_unknown_container(endpoint)?
     };
-    let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
+    let ctx = &ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call));
     detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
     Ok(())
 }
@@ -131,7 +135,7 @@ pub(super) fn delete_endpoints_of_exited_containers(
 
 /// Runs `work`. After a conflict, which may be with an exited container, deletes stale endpoints
 /// and runs `work` once more.
-pub fn retry_after_deleting_stale<T>(
+pub fn retry_conflict_after_endpoint_cleanup<T>(
     driver: &DockerDriver,
     ctx: &Context,
     work: impl Fn() -> Result<T>,

@@ -13,7 +13,7 @@ use crate::docker::network::unmanaged_mirror;
 use crate::docker::{DockerDriver, access, dns, gateway, ifname, records, service_labels, tenant};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_context::{Context, links};
 use netpipe_host::address::probe_segment;
 use netpipe_lookup::ResolvedTarget;
@@ -75,7 +75,7 @@ pub fn handle_join(
     };
     if managed_network.is_none()
         && gateways.is_empty()
-        && let Some(name) = network.unmanaged_mirror_of()
+        && let Some(name) = network.mirrored_unmanaged_network_name()
     {
         super::requested_ports::reject_ports_without_gateway(ctx, request, &name, &sandbox)?;
     }
@@ -84,10 +84,16 @@ pub fn handle_join(
         let labelled = ctx.registry()?.attachment(&record.owner)?;
         let labelled = labelled.as_ref().unwrap_or(&record);
         dns::block_embedded_dns_if_needed(labelled, managed_network.as_ref(), &sandbox)?;
-        access::guard_other_interfaces(ctx, labelled, managed_network.as_ref(), sandbox.as_ref())?;
+        access::apply_access_lists_to_sandbox_interfaces(
+            ctx,
+            labelled,
+            managed_network.as_ref(),
+            sandbox.as_ref(),
+        )?;
     }
 
-    let requested_prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
+    let requested_prefix =
+        ifname::choose_ifname_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
     let prefix = requested_prefix.as_deref().or(network.prefix.as_deref()).unwrap_or("eth");
     build_join_response(&request.endpoint, prefix, &network, &record, &gateways)
 }
@@ -106,7 +112,7 @@ fn apply_container_labels(
         return Ok(());
     };
 
-    service_labels::apply_at_join(driver, ctx, record, joining, || {
+    service_labels::apply_service_and_port_labels_at_join(driver, ctx, record, joining, || {
         delete_endpoints_of_exited_containers(driver, ctx)
     })?;
     let container = ifname::resolve_sandbox_target(sandbox)?;
@@ -287,7 +293,7 @@ fn finish_link_name_routes_and_dns(
     let rename_result = ifname::apply_pending_rename(ctx, endpoint);
     // The namespace is unknown before Docker 28. The agent then finishes the setup when it repairs
     // the container after its start.
-    let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
+    let Some(sandbox) = driver.sandboxes.read_netns_path_if_no_attachment_yet(endpoint) else {
         return rename_result;
     };
 
@@ -298,8 +304,12 @@ fn finish_link_name_routes_and_dns(
 
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
     // The link has got another index than at `Join` if that was taken in the container.
-    let guard_result =
-        access::guard_other_interfaces(ctx, &record, managed_network.as_ref(), &sandbox);
+    let guard_result = access::apply_access_lists_to_sandbox_interfaces(
+        ctx,
+        &record,
+        managed_network.as_ref(),
+        &sandbox,
+    );
     // Docker has put its own addresses on the link. Swap them for those that netpipe chose at
     // `CreateEndpoint`.
     if may_replace_addresses && managed_network.is_some() {
@@ -315,7 +325,7 @@ fn finish_link_name_routes_and_dns(
     }
 
     let routes_result = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
-    let dns_result = dns::set_up_after_join(driver, ctx, &record, &sandbox);
+    let dns_result = dns::set_up_container_dns_after_join(driver, ctx, &record, &sandbox);
     guard_result.and(rename_result).and(routes_result).and(dns_result)
 }
 
@@ -335,7 +345,7 @@ fn add_internal_default_routes(
     };
 
     let mut steps = Vec::new();
-    for next_hop in default_routes::list_in_attachment_record(record) {
+    for next_hop in default_routes::list_requested_default_next_hops(record) {
         let route = next_hop.to_route(default_routes::metrics_for_attachment(record))?;
         let destination_and_metric = (route.destination, route.metric);
         let mut routes = open_target.netns_state.routes.iter();
@@ -344,5 +354,5 @@ fn add_internal_default_routes(
             steps.push(Step::AddRoute(InterfaceRoute { dev, route }));
         }
     }
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }

@@ -34,7 +34,9 @@ use netpipe_base::Result;
 use netpipe_spec::{Mac, StaticAddress};
 
 pub use create::create;
-pub use delete::{delete, delete_if_veth, has_container_exited, retry_after_deleting_stale};
+pub use delete::{
+    delete, delete_endpoint_if_veth, has_container_exited, retry_conflict_after_endpoint_cleanup,
+};
 pub(super) use join::find_accessible_netns_path;
 pub use join::{finish_join_on_oper_info, handle_join};
 pub(super) use requested_ports::{not_the_gateway_error, parse_port_bindings};

@@ -41,7 +41,7 @@ pub(super) fn reject_ports_without_gateway(
 
     let netns = Netns::open(sandbox.as_ref()).ok();
     match netns.and_then(|netns| StartingContainer::find_by_netns_or_none(&netns)) {
-        Some(starting) if starting.network_aliases.has_only_network(network.as_str()) => {
+        Some(starting) if starting.network_aliases.is_only_in_named_network(network.as_str()) => {
             return Err(not_the_gateway_error());
         }
         Some(_) => {}

@@ -9,7 +9,7 @@ use netpipe_host::bridge::bridge_record;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::driver_bridges::converge_driver_bridges;
+use netpipe_tenants::driver_bridges::converge_driver_bridge_isolation;
 use netpipe_tenants::ipam::docker_declared;
 use netpipe_tenants::object_claims::{self, ObjectUsageReader, ObjectUser, SharedObjectName};
 
@@ -45,7 +45,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     if network.declaration.is_some() {
         docker_declared::remove_unused_networks(ctx)?;
     } else {
-        converge_driver_bridges(ctx)?;
+        converge_driver_bridge_isolation(ctx)?;
     }
     Ok(())
 }
@@ -60,7 +60,7 @@ fn release_bridge_tunnel_or_network(
 ) -> Result<()> {
     let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
-    if !is_release_postponed(ctx, network, object, &user, is_creator)? {
+    if !would_release_delete_needed_object(ctx, network, object, &user, is_creator)? {
         object_claims::release_and_delete_if_last_user(ctx, object, &user, is_creator)?;
     }
     Ok(())
@@ -72,7 +72,7 @@ fn release_bridge_tunnel_or_network(
 /// - A bridge would be deleted, although it is in use, for example by a container that was attached
 ///   by hand.
 /// - A tenant's network was declared by this Docker network, and may still have stopped containers.
-fn is_release_postponed(
+fn would_release_delete_needed_object(
     ctx: &Context,
     network: &DockerNetworkRecord,
     object: &SharedObjectName,
@@ -118,7 +118,7 @@ fn is_bridge_in_use(
     }
 }
 
-pub(super) fn delete_or_warn(ctx: &Context, id: &str) {
+pub(super) fn delete_incomplete_network_or_warn(ctx: &Context, id: &str) {
     if let Err(error) = delete(ctx, id) {
         ctx.warn(format!("cannot remove an incomplete network: {error}"));
     }
@@ -130,7 +130,7 @@ pub fn lock_networks_and_delete_unfinished(ctx: &Context) -> Result<FileLock> {
     let lock = lock::acquire_exclusive(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
     let networks = ctx.registry()?.docker_networks()?.into_iter();
     for network in networks.filter(|network| network.unfinished) {
-        delete_or_warn(ctx, &network.id);
+        delete_incomplete_network_or_warn(ctx, &network.id);
     }
     Ok(lock)
 }

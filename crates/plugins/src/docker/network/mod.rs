@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::options::{self, DockerNetworkOptions, TenantChoice};
+use super::options::{self, DockerNetworkOptions, DockerNetworkTenantSource};
 use super::{DockerDriver, parse_ip, pool, records};
 use crate::bridge;
 use crate::builtin_driver_options::{self, DriverOptionMap};
@@ -38,7 +38,7 @@ use netpipe_tenants::ipam;
 use netpipe_tenants::ipam::network::resolve_attach_link_arg;
 use netpipe_tenants::object_claims;
 
-use delete::delete_or_warn;
+use delete::delete_incomplete_network_or_warn;
 pub use delete::{delete, lock_networks_and_delete_unfinished};
 
 /// The body of `CreateNetwork`. Also used for the preceding `GwAllocCheck`, which has only the
@@ -84,7 +84,7 @@ pub(super) fn create(
     if network_options.is_unmanaged_mirror {
         return unmanaged_mirror::create(ctx, request, network_options);
     }
-    reject_pending_tenant_gateway(driver, request)?;
+    reject_gateway_meant_for_tenant_network(driver, request)?;
 
     // A container's addresses come later, from Docker.
     let link_text = choose_link_arg(&network_options, &request.id)?;
@@ -93,7 +93,7 @@ pub(super) fn create(
         addresses: vec![AddressSpec::None],
         options: network_options.options.clone(),
     };
-    reject_single_container_link(&attach_args.link)?;
+    reject_phys_veth_or_ipoib_link(&attach_args.link)?;
     let tunnel = take_tunnel_spec(ctx, &mut network_options, &attach_args)?;
 
     let has_attach_options = !network_options.args.is_empty();
@@ -118,12 +118,12 @@ pub(super) fn create(
     // Clean up after a failure here, because Docker sends no `DeleteNetwork` for a network that it
     // could not create.
     if result.is_err() {
-        delete_or_warn(ctx, &request.id);
+        delete_incomplete_network_or_warn(ctx, &request.id);
     }
     result
 }
 
-fn reject_single_container_link(link: &LinkArg) -> Result<()> {
+fn reject_phys_veth_or_ipoib_link(link: &LinkArg) -> Result<()> {
     if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = link_arg_kind(link) {
         let message = format!("a Docker network cannot use a link `{kind}:…`");
         return Err(Error::usage(message).with_hint("attach each container to it: netpipe attach"));
@@ -153,7 +153,7 @@ fn record_bridge_of_pools(
         && matches!(link.kind, Some(LinkKind::Bridge | LinkKind::Ovs))
     {
         for subnet in &network.subnets {
-            pool::set_network_bridge(ctx, *subnet, &link.name, args.options.vlan)?;
+            pool::record_bridge_in_networks_of_subnet(ctx, *subnet, &link.name, args.options.vlan)?;
         }
     }
     Ok(())
@@ -163,7 +163,7 @@ fn record_bridge_of_pools(
 ///
 /// Docker's address requests do not say which network they are for, so that can happen when two
 /// networks are created at once.
-fn reject_pending_tenant_gateway(
+fn reject_gateway_meant_for_tenant_network(
     driver: &DockerDriver,
     request: &CreateNetworkRequest,
 ) -> Result<()> {
@@ -278,7 +278,7 @@ fn validate_by_dry_run_attach(ctx: &Context, id: &str, mut args: AttachLinkArgs)
     let driver_call = records::driver_call_for_unknown_container(id)?;
     let request = attach::build_request(ctx, driver_call.target.clone(), args)?;
     attach::dry_run_attach(
-        &ctx.for_origin(RequestOrigin::Driver(driver_call)),
+        &ctx.clone_with_request_origin(RequestOrigin::Driver(driver_call)),
         &request,
         // `None` means that there is no container to wait for.
         None,
@@ -303,12 +303,12 @@ fn record_and_create_host_links(
         // missing only because of a reboot would count as created by this network, and be deleted
         // with it.
         repair::recreate_if_missing(ctx, name)?;
-        netpipe_host::ownership::admit_bridge(ctx, name)?;
+        netpipe_host::ownership::save_bridge_owner_or_reject_awaited(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         // The record names the bridge only if this network is the one to create it.
         network.bridge = is_missing.then(|| name.clone());
     } else if let LinkArg::Link(link) = &args.link {
-        netpipe_host::ownership::note_existing_bridge(ctx, &link.name)?;
+        netpipe_host::ownership::save_bridge_owner_if_it_exists(ctx, &link.name)?;
     }
 
     // The record distinguishes a tunnel that this network creates from one that existed before.
@@ -322,13 +322,13 @@ fn record_and_create_host_links(
     }
 
     records::write_network_record(ctx, &network)?;
-    driver_bridges::converge_driver_bridges(ctx)?;
+    driver_bridges::converge_driver_bridge_isolation(ctx)?;
     if let Some(name) = &network.bridge {
         bridge::create_if_missing(ctx, name, &args.options, &network.bridge_addresses)?;
     }
     if let Some(tunnel) = tunnel {
-        let tunnel = tunnel::hosts::resolve_named_addresses(ctx, &tunnel)?;
-        netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &tunnel)?;
+        let tunnel = tunnel::hosts::update_request_to_current_host_ips(ctx, &tunnel)?;
+        netpipe_tenants::guarded_host_tunnel::add_tunnel_with_container_drop_rules(ctx, &tunnel)?;
     }
 
     network.unfinished = false;
@@ -369,11 +369,11 @@ impl DockerIpamData {
 
 impl CreateNetworkRequest {
     /// Returns `None` if the options ask for something other than a tenant.
-    pub fn tenant_choice(&self) -> Option<TenantChoice> {
+    pub fn tenant_choice(&self) -> Option<DockerNetworkTenantSource> {
         let all_options = self.options.clone().unwrap_or_default();
         let user_options = options::get_user_options(&all_options).ok()?;
         if user_options.contains_key(TENANT_OPTION) {
-            return Some(TenantChoice::Named);
+            return Some(DockerNetworkTenantSource::Named);
         }
         let internal = options::is_internal_network(&all_options);
         DockerNetworkOptions::parse(user_options, internal).ok()?.tenant_choice

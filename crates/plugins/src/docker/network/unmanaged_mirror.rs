@@ -22,7 +22,7 @@ pub(super) fn create(
     let LinkArg::Network(name) = options.link.take().unwrap_or_default().parse()? else {
         return Err(Error::usage("a mirror needs the option `network`"));
     };
-    options.args = DockerNetworkRecord::unmanaged_mirror_args(&name);
+    options.args = DockerNetworkRecord::attach_args_for_unmanaged_mirror(&name);
 
     let subnets = request.subnets().filter_map(DockerIpamData::pool_subnet);
     let mut mirror = DockerNetworkRecord {
@@ -39,7 +39,7 @@ pub(in crate::docker) fn follow_network(
     ctx: &Context,
     docker: &mut DockerNetworkRecord,
 ) -> Result<Option<NetworkSpec>> {
-    let Some(name) = docker.unmanaged_mirror_of() else {
+    let Some(name) = docker.mirrored_unmanaged_network_name() else {
         return Ok(None);
     };
 

@@ -17,7 +17,7 @@ use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_containers::StartingContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::undo::fail_with_first_step_error;
 use netpipe_exec::dns::hosts_file;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::pool::AddressPool;
@@ -72,7 +72,7 @@ pub fn pick_offered_or_free_ips_with_gc(
             AddressPool { from_top, ..AddressPool::new(name, &single_subnet_spec, &also_used) };
 
         let kept_services = [];
-        let find_free = || pool.find_free_addresses(&registry, conflicts);
+        let find_free = || pool.choose_one_free_ip_per_subnet(&registry, conflicts);
         chosen.extend(retry_after_reclaiming_addresses(ctx, name, &kept_services, find_free)?);
     }
     Ok(chosen)
@@ -184,7 +184,7 @@ pub fn replace_docker_ips_with_recorded(
         return Ok(());
     }
 
-    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
+    fail_with_first_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
     rewrite_hosts_file(sandbox, &replacements)
 }
 
@@ -206,8 +206,8 @@ fn address_swap_steps(
     new_ip: IpNetwork,
     keep_docker_ip: bool,
 ) -> Vec<Step> {
-    let add = |ip| Step::new_add_address(NetnsSide::Target, dev, ip);
-    let del = |ip| Step::new_delete_address(NetnsSide::Target, dev, ip);
+    let add = |ip| Step::build_add_address_step(NetnsSide::Target, dev, ip);
+    let del = |ip| Step::build_delete_address_step(NetnsSide::Target, dev, ip);
     if new_ip.is_ipv6() {
         return vec![add(new_ip), del(docker_ip)];
     }

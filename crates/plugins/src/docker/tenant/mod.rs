@@ -12,13 +12,13 @@ pub(super) mod pending;
 
 use ipnetwork::IpNetwork;
 
-use super::options::TenantChoice;
+use super::options::DockerNetworkTenantSource;
 use super::{DockerDriver, network, records};
 use crate::builtin_driver_options;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, agent::UnrepairedProblemReport};
 use netpipe_registry::docker::{
-    DockerNetworkRecord, PLACEHOLDER_NETWORK_NAME, TenantNetworkDeclaration,
+    DockerNetworkRecord, DockerTenantNetworkConfig, PLACEHOLDER_NETWORK_NAME,
 };
 use netpipe_spec::{
     AccessLists, AddressRange, NetworkName, NetworkSpec, TenantName, escape_and_truncate,
@@ -29,15 +29,17 @@ use netpipe_tenants::ipam::{self, docker_declared};
 pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
-    choice: TenantChoice,
+    choice: DockerNetworkTenantSource,
 ) -> Result<()> {
     // A tenant's network is *pending* from Docker's `GwAllocCheck` call until this one.
-    let pending_count = driver.pending.expire_and_count();
+    let pending_count = driver.pending.expire_and_count_pending_networks();
     let result = driver.run_with_store(|ctx| {
-        if choice == TenantChoice::Own && !can_be_own_tenant(driver, request, pending_count)? {
+        if choice == DockerNetworkTenantSource::Own
+            && !can_network_get_dedicated_tenant(driver, request, pending_count)?
+        {
             return network::create(driver, ctx, request);
         }
-        record_declaration(driver, ctx, request, choice, pending_count)
+        validate_and_save_tenant_network(driver, ctx, request, choice, pending_count)
     });
     driver.pending.mark_creation_finished(choice);
     result
@@ -45,7 +47,7 @@ pub(super) fn handle_create_network(
 
 /// Returns false if a network without options needs a bridge instead: before Docker 28, and if
 /// netpipe's IPAM driver takes its addresses from a registered network.
-fn can_be_own_tenant(
+fn can_network_get_dedicated_tenant(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
     pending_count: usize,
@@ -69,18 +71,18 @@ fn can_be_own_tenant(
 
 /// Validates a new tenant network's options, and writes its record. `pending_count` is the number
 /// of tenant networks that Docker is creating, including this one.
-fn record_declaration(
+fn validate_and_save_tenant_network(
     driver: &DockerDriver,
     ctx: &Context,
     request: &network::CreateNetworkRequest,
-    choice: TenantChoice,
+    choice: DockerNetworkTenantSource,
     pending_count: usize,
 ) -> Result<()> {
     let options = network::parse_create_network_options(ctx, request)?;
     let tenant = match (options.tenant.clone(), choice) {
         (Some(tenant), _) => tenant,
-        (None, TenantChoice::Own) => own::provisional_tenant(request.id())?,
-        (None, TenantChoice::Named) => {
+        (None, DockerNetworkTenantSource::Own) => own::provisional_tenant(request.id())?,
+        (None, DockerNetworkTenantSource::Named) => {
             return Err(Error::usage("the option `tenant` has no value"));
         }
     };
@@ -104,7 +106,7 @@ fn record_declaration(
     }
 
     let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
-    let declaration = TenantNetworkDeclaration {
+    let declaration = DockerTenantNetworkConfig {
         lists: options.lists.clone(),
         exit: options.exit.clone(),
         ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
@@ -129,8 +131,8 @@ fn build_declaration_taking_pool_tokens(
     tenant: TenantName,
     request: &network::CreateNetworkRequest,
     other_pending_count: usize,
-) -> Result<TenantNetworkDeclaration> {
-    let mut declaration = TenantNetworkDeclaration {
+) -> Result<DockerTenantNetworkConfig> {
+    let mut declaration = DockerTenantNetworkConfig {
         tenant,
         ipv4: false,
         ipv6: false,
@@ -161,7 +163,7 @@ fn build_declaration_taking_pool_tokens(
         // Only a subnet that the user chose becomes part of the tenant's network. One that Docker
         // has picked by itself is free only on this host.
         if let Some(subnet) = subnet
-            && is_chosen_by_user(ctx, ipam_data, subnet, other_pending_count)?
+            && is_subnet_chosen_by_user(ctx, ipam_data, subnet, other_pending_count)?
         {
             let auxiliary_addresses = ipam_data.parse_aux_addresses()?.into_iter();
             declaration.subnets.push(subnet);
@@ -175,7 +177,7 @@ fn build_declaration_taking_pool_tokens(
     Ok(declaration)
 }
 
-fn is_chosen_by_user(
+fn is_subnet_chosen_by_user(
     ctx: &Context,
     ipam_data: &network::DockerIpamData,
     subnet: IpNetwork,
@@ -188,7 +190,7 @@ fn is_chosen_by_user(
 fn reject_host_subnet_overlap(
     ctx: &Context,
     subnets: &[IpNetwork],
-    choice: TenantChoice,
+    choice: DockerNetworkTenantSource,
 ) -> Result<()> {
     let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?
     else {
@@ -199,9 +201,9 @@ fn reject_host_subnet_overlap(
     let message = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
     let error = Error::conflict(message).with_hint("specify another subnet, or none");
     Err(match choice {
-        TenantChoice::Own => error
+        DockerNetworkTenantSource::Own => error
             .with_hint(format!("to join it, pass `{}`", command!("-o", format!("parent={link}")))),
-        TenantChoice::Named => error,
+        DockerNetworkTenantSource::Named => error,
     })
 }
 
@@ -217,7 +219,7 @@ pub(super) fn create_or_join_network(
 
     // The record still has the placeholder name, so ask Docker for the real one.
     if network.tenant_network_name().is_none() {
-        *network = record_name_from_docker(ctx, &network.id)?;
+        *network = fetch_and_save_docker_network_name(ctx, &network.id)?;
     }
     let Some(name) = network.tenant_network_name() else {
         return Ok(None);
@@ -230,7 +232,7 @@ pub(super) fn create_or_join_network(
     Ok(Some((name, spec)))
 }
 
-fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
+fn fetch_and_save_docker_network_name(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
     let name_filter = None;
     let docker_networks = ctx
         .connect_engine()?
@@ -240,11 +242,14 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
         return Err(Error::not_found("Docker does not list the network"));
     };
 
-    let name = NetworkName::parse_or_shorten(&listed.name)?;
+    let name = NetworkName::parse_name_shortening_if_too_long(&listed.name)?;
     // Docker's list names the registered network only if the options name a tenant.
     let own_tenant = match listed.registered_network {
         Some(_) => None,
-        None => Some(own::choose_own_tenant(&name, &ctx.registry()?.readable_networks()?)?),
+        None => Some(own::choose_dedicated_tenant_name(
+            &name,
+            &ctx.registry()?.list_decodable_networks()?,
+        )?),
     };
     update_docker_network_record(ctx, id, |network| {
         // Another call may have been faster, and its tenant must stay.
@@ -259,7 +264,7 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     })
 }
 
-fn has_unapplied_lists_or_exit(declaration: &TenantNetworkDeclaration) -> bool {
+fn has_unapplied_lists_or_exit(declaration: &DockerTenantNetworkConfig) -> bool {
     (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
 }
 
@@ -315,7 +320,7 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
             // A network that cannot join its tenant is only reported. Docker also shows the error
             // at each start of a container.
             if !has_name && let Err(error) = create_or_join_network(ctx, &mut network) {
-                problems.push(report_failed_join(&docker_network.name, error));
+                problems.push(build_tenant_join_failure_report(&docker_network.name, error));
             }
         } else if has_name {
             // Docker listed this network once, and no longer does.
@@ -326,7 +331,7 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
     Ok(problems)
 }
 
-fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemReport {
+fn build_tenant_join_failure_report(docker_name: &str, error: Error) -> UnrepairedProblemReport {
     let name = escape_and_truncate(docker_name);
     let summary = format!("no container can start on the Docker network `{name}`");
     let hint = format!(

@@ -13,7 +13,7 @@ pub(super) fn provisional_tenant(id: &str) -> Result<TenantName> {
 
 /// Returns the tenant `NAME`, or `NAME.docker` if other `networks` are in that one. An existing
 /// network `name` keeps its tenant, if that is one of the two.
-pub(super) fn choose_own_tenant(
+pub(super) fn choose_dedicated_tenant_name(
     name: &NetworkName,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Result<TenantName> {
@@ -39,7 +39,7 @@ pub(super) fn choose_own_tenant(
 mod tests {
     use serde_json::json;
 
-    use super::choose_own_tenant;
+    use super::choose_dedicated_tenant_name;
 
     #[test]
     fn a_network_never_joins_the_tenant_of_other_networks() {
@@ -54,7 +54,7 @@ mod tests {
             let listed = networks.iter().map(|(name, tenant)| json!([name, { "tenant": tenant }]));
             let listed: Vec<_> = serde_json::from_value(listed.collect()).unwrap();
 
-            let tenant = choose_own_tenant(&"acme".parse().unwrap(), &listed).ok();
+            let tenant = choose_dedicated_tenant_name(&"acme".parse().unwrap(), &listed).ok();
             assert_eq!(tenant, expected.map(|name| name.parse().unwrap()), "{networks:?}");
         }
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
-use super::super::options::{DockerNetworkOptions, TenantChoice};
+use super::super::options::{DockerNetworkOptions, DockerNetworkTenantSource};
 use super::super::pool::DockerPool;
 use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
@@ -32,7 +32,7 @@ const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct PendingTenantNetworks {
     /// For each tenant network that Docker is creating, the time when the creation began.
-    start_times: Mutex<Vec<(TenantChoice, Instant)>>,
+    start_times: Mutex<Vec<(DockerNetworkTenantSource, Instant)>>,
     pools: Mutex<Vec<PendingPool>>,
 }
 
@@ -63,7 +63,8 @@ impl PendingTenantNetworks {
 
         if options.tenant.is_none() && !names_netpipe_network {
             start_times.retain(|(choice, since)| {
-                *choice == TenantChoice::Own || since.elapsed() < CONCURRENT_CREATION_WINDOW
+                *choice == DockerNetworkTenantSource::Own
+                    || since.elapsed() < CONCURRENT_CREATION_WINDOW
             });
         }
         if let Some(choice) = options.tenant_choice {
@@ -73,7 +74,7 @@ impl PendingTenantNetworks {
 
     /// Records that Docker has finished creating one tenant network. Which one is unknown, so the
     /// latest start time with that `choice` is dropped.
-    pub(in super::super) fn mark_creation_finished(&self, choice: TenantChoice) {
+    pub(in super::super) fn mark_creation_finished(&self, choice: DockerNetworkTenantSource) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
         if let Some(index) = start_times.iter().rposition(|(other, _)| *other == choice) {
             start_times.remove(index);
@@ -81,7 +82,7 @@ impl PendingTenantNetworks {
     }
 
     /// Drops expired entries, and returns the number of tenant networks that Docker is creating.
-    pub fn expire_and_count(&self) -> usize {
+    pub fn expire_and_count_pending_networks(&self) -> usize {
         let mut start_times = lock_ignoring_poison(&self.start_times);
         start_times.retain(|(_, since)| since.elapsed() < NETWORK_CREATION_TIMEOUT);
         start_times.len()
@@ -91,11 +92,11 @@ impl PendingTenantNetworks {
     ///
     /// A network without options claims only a pool without a subnet, which no other network can
     /// have. Otherwise it would take the pools of the networks that Compose creates beside it.
-    pub fn claims_pool(&self, has_subnet: bool) -> bool {
-        self.expire_and_count();
+    pub fn is_pool_for_pending_tenant_network(&self, has_subnet: bool) -> bool {
+        self.expire_and_count_pending_networks();
         lock_ignoring_poison(&self.start_times)
             .iter()
-            .any(|(choice, _)| *choice == TenantChoice::Named || !has_subnet)
+            .any(|(choice, _)| *choice == DockerNetworkTenantSource::Named || !has_subnet)
     }
 
     /// Chooses the gateway for a pending pool: the `requested` address, or else the subnet's first

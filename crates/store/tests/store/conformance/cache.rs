@@ -100,7 +100,10 @@ fn test_paged_listing(location: StoreLocation, store: &dyn Kv) {
 
     assert!(observed.cache.is_current());
     observed.assert_matches_store(store);
-    assert_eq!(observed.cache.read_contents(|contents| contents.iter_prefix(b"a/").count()), 1100);
+    assert_eq!(
+        observed.cache.with_read_locked_contents(|contents| contents.iter_prefix(b"a/").count()),
+        1100
+    );
 }
 
 fn test_event_order(location: StoreLocation, store: &dyn Kv) {
@@ -112,7 +115,7 @@ fn test_event_order(location: StoreLocation, store: &dyn Kv) {
     store.txn(&Txn::unconditional(puts)).unwrap();
     store.delete(b"c/1").unwrap();
     let lease = store.lease_grant(60, 0).unwrap().id;
-    let leased = Op::put_leased("a/2", "leased", lease);
+    let leased = Op::put_op_with_lease("a/2", "leased", lease);
     store.txn(&Txn::unconditional([leased])).unwrap();
     store.lease_revoke(lease).unwrap();
 

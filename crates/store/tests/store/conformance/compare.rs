@@ -40,7 +40,7 @@ fn test_compare_operators(kv: &dyn Kv) {
 }
 
 fn test_missing_keys(kv: &dyn Kv) {
-    assert!(compare_succeeds(kv, Compare::key_missing("a")));
+    assert!(compare_succeeds(kv, Compare::key_missing_txn_guard("a")));
     assert!(!compare_succeeds(kv, Compare::key_exists("a")));
     assert!(compare_succeeds(kv, Compare::version_equals("a", 0)));
     assert!(compare_succeeds(kv, Compare::mod_revision_equals("a", 0)));
@@ -57,7 +57,7 @@ fn test_missing_keys(kv: &dyn Kv) {
 
 fn test_compare_over_ranges(kv: &dyn Kv) {
     assert!(
-        compare_succeeds(kv, Compare::key_missing("a").with_range_end("c")),
+        compare_succeeds(kv, Compare::key_missing_txn_guard("a").with_range_end("c")),
         "an empty range is like a missing key"
     );
 
@@ -70,7 +70,7 @@ fn test_compare_over_ranges(kv: &dyn Kv) {
 }
 
 fn test_nested_compares(kv: &dyn Kv) {
-    let inner = Txn::when([Compare::key_missing("a")])
+    let inner = Txn::when([Compare::key_missing_txn_guard("a")])
         .then([Op::put("b", "missing")])
         .otherwise([Op::put("b", "there")]);
     let response = run_ops(kv, [Op::put("a", "1"), Op::Txn(inner)]).unwrap();

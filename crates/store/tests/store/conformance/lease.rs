@@ -32,7 +32,7 @@ fn test_revoke(kv: &dyn Kv) {
     kv.lease_grant(60, 7).unwrap();
     kv.put(b"free", b"").unwrap();
     for key in ["c", "a", "b"] {
-        run_ops(kv, [Op::put_leased(key, "", 7)]).unwrap();
+        run_ops(kv, [Op::put_op_with_lease(key, "", 7)]).unwrap();
     }
 
     assert_eq!(kv.lease_revoke(7).unwrap(), 6);
@@ -49,12 +49,12 @@ fn test_unknown_lease(kv: &dyn Kv) {
     assert_eq!(kv.lease_keepalive(7).unwrap(), 0);
     let status = kv.lease_time_to_live(7, true).unwrap();
     assert_eq!((status.ttl, status.granted_ttl, status.keys.len()), (-1, 0, 0));
-    assert_fails_with(run_ops(kv, [Op::put_leased("a", "", 7)]), &KvError::LeaseNotFound);
+    assert_fails_with(run_ops(kv, [Op::put_op_with_lease("a", "", 7)]), &KvError::LeaseNotFound);
 }
 
 fn test_time_to_live(kv: &dyn Kv) {
     kv.lease_grant(60, 7).unwrap();
-    run_ops(kv, [Op::put_leased("b", "", 7), Op::put_leased("a", "", 7)]).unwrap();
+    run_ops(kv, [Op::put_op_with_lease("b", "", 7), Op::put_op_with_lease("a", "", 7)]).unwrap();
     let status = kv.lease_time_to_live(7, true).unwrap();
     assert_eq!((status.id, status.granted_ttl, status.revision), (7, 60, 2));
     assert!((50..=60).contains(&status.ttl), "{status:?}");
@@ -66,8 +66,8 @@ fn test_time_to_live(kv: &dyn Kv) {
 fn test_key_changes_lease(kv: &dyn Kv) {
     kv.lease_grant(60, 7).unwrap();
     kv.lease_grant(60, 8).unwrap();
-    run_ops(kv, [Op::put_leased("a", "", 7), Op::put_leased("b", "", 7)]).unwrap();
-    run_ops(kv, [Op::put_leased("a", "", 8), Op::put("b", "")]).unwrap();
+    run_ops(kv, [Op::put_op_with_lease("a", "", 7), Op::put_op_with_lease("b", "", 7)]).unwrap();
+    run_ops(kv, [Op::put_op_with_lease("a", "", 8), Op::put("b", "")]).unwrap();
 
     kv.lease_revoke(7).unwrap();
     assert_eq!(kv.get_prefix(b"").unwrap().len(), 2);

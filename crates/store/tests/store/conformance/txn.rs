@@ -139,9 +139,11 @@ fn test_too_many_ops(kv: &dyn Kv) {
     assert!(run_ops(kv, gets(128)).is_ok());
     assert_fails_with(run_ops(kv, gets(129)), &KvError::TooManyOps);
 
-    let full = Txn::when(vec![Compare::key_missing("a"); 128]).then(gets(128)).otherwise(gets(128));
+    let full = Txn::when(vec![Compare::key_missing_txn_guard("a"); 128])
+        .then(gets(128))
+        .otherwise(gets(128));
     assert!(kv.txn(&full).is_ok(), "the limit is for each list");
-    let compares = Txn::when(vec![Compare::key_missing("a"); 129]);
+    let compares = Txn::when(vec![Compare::key_missing_txn_guard("a"); 129]);
     assert_fails_with(kv.txn(&compares), &KvError::TooManyOps);
 
     // A nested transaction's limit is reduced by the length of its parent's list.
@@ -165,14 +167,14 @@ fn test_empty_keys(kv: &dyn Kv) {
         assert_fails_with(run_ops(kv, [op.clone()]), &KvError::EmptyKey);
         assert_fails_with(kv.txn(&Txn::when([]).otherwise([op])), &KvError::EmptyKey);
     }
-    assert_fails_with(kv.txn(&Txn::when([Compare::key_missing("")])), &KvError::EmptyKey);
+    assert_fails_with(kv.txn(&Txn::when([Compare::key_missing_txn_guard("")])), &KvError::EmptyKey);
 }
 
 fn test_atomicity(kv: &dyn Kv) {
     let future = Op::Range(RangeRequest::for_key("a").at_revision(9));
     assert_fails_with(run_ops(kv, [Op::put("a", "1"), future]), &KvError::FutureRevision);
 
-    let leased = Op::put_leased("b", "1", 7);
+    let leased = Op::put_op_with_lease("b", "1", 7);
     assert_fails_with(run_ops(kv, [Op::put("a", "1"), leased.clone()]), &KvError::LeaseNotFound);
     assert_fails_with(
         run_ops(kv, [Op::put("a", "1"), Op::Txn(Txn::unconditional([leased.clone()]))]),
@@ -188,7 +190,7 @@ fn test_atomicity(kv: &dyn Kv) {
 
 fn test_ignore_value_and_lease(kv: &dyn Kv) {
     kv.lease_grant(60, 5).unwrap();
-    run_ops(kv, [Op::put_leased("a", "1", 5)]).unwrap();
+    run_ops(kv, [Op::put_op_with_lease("a", "1", 5)]).unwrap();
     let put = PutRequest { key: b"a".to_vec(), ..PutRequest::default() };
 
     // `ignore_lease` keeps the lease, and changes the value.

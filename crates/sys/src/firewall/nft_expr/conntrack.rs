@@ -61,7 +61,7 @@ impl ConntrackExpr {
             Self::Answered => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED),
             Self::Untracked => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_UNTRACKED),
             Self::SentBy(side) => {
-                emit_undirected_ct_load(attrs, NFT_CT_DIRECTION);
+                emit_ct_load_without_direction(attrs, NFT_CT_DIRECTION);
                 emit_cmp(attrs, NFT_CMP_EQ, &[side_to_ct_direction(side)]);
             }
             Self::Within(side, subnet) => emit_ct_subnet_match(attrs, side, NFT_CMP_EQ, subnet),
@@ -77,12 +77,12 @@ impl ConntrackExpr {
                 }
             }
             Self::HasMark(mark) => {
-                emit_undirected_ct_load(attrs, NFT_CT_MARK);
+                emit_ct_load_without_direction(attrs, NFT_CT_MARK);
                 emit_cmp(attrs, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
             Self::HasBits(bits) => emit_ct_bits_match(attrs, NFT_CT_MARK, bits),
             Self::AddBits(bits) => {
-                emit_undirected_ct_load(attrs, NFT_CT_MARK);
+                emit_ct_load_without_direction(attrs, NFT_CT_MARK);
                 emit_bitwise_or(attrs, bits);
                 emit_ct_mark_store(attrs);
             }
@@ -110,7 +110,7 @@ fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
 }
 
 /// Loads the conntrack value `key` into the first register, for a key that takes no direction.
-fn emit_undirected_ct_load(attrs: &mut AttributeWriter, key: u32) {
+fn emit_ct_load_without_direction(attrs: &mut AttributeWriter, key: u32) {
     let direction = None;
     emit_ct_load(attrs, key, direction, FIRST_REGISTER);
 }

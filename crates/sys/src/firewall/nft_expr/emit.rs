@@ -164,7 +164,7 @@ pub(super) fn emit_address_load(
         put_payload_base_offset_len(
             data,
             NFT_PAYLOAD_NETWORK_HEADER,
-            side.ip_header_offset(family),
+            side.address_offset_in_ip_header(family),
             length,
         );
     });
@@ -318,7 +318,7 @@ pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn emit_socket_exists_match(attrs: &mut AttributeWriter) {
+pub(super) fn emit_packet_has_local_socket_match(attrs: &mut AttributeWriter) {
     // Load the `transparent` flag of the packet's socket. The load ends the rule if the packet has
     // no socket, which is the actual test; the comparison after it is always true.
     emit_named_expr_element(attrs, "socket", |data| {
@@ -571,7 +571,7 @@ pub(super) fn emit_udp_length_rewrite(attrs: &mut AttributeWriter, length: Optio
 }
 
 /// Matches a UDP datagram whose checksum is 0, which means that it has none, and rewrites its port.
-pub(super) fn emit_port_rewrite_without_checksum(
+pub(super) fn emit_port_rewrite_if_udp_checksum_zero(
     attrs: &mut AttributeWriter,
     side: PacketSide,
     port: u16,

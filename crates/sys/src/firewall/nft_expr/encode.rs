@@ -20,9 +20,9 @@ use super::emit::{
     emit_ifname_match, emit_immediate, emit_immediate_to_register, emit_inverted_set_lookup,
     emit_meta_byte_match, emit_meta_load, emit_meta_set_from_register, emit_meta_set_to_constant,
     emit_mss_clamp, emit_named_expr_element, emit_nat, emit_network_header_rewrite,
-    emit_over_rate_limit_match, emit_payload_load, emit_payload_match, emit_port_rewrite,
-    emit_port_rewrite_without_checksum, emit_set_key_load, emit_set_lookup,
-    emit_socket_exists_match, emit_subnet_match, emit_transport_header_load,
+    emit_over_rate_limit_match, emit_packet_has_local_socket_match, emit_payload_load,
+    emit_payload_match, emit_port_rewrite, emit_port_rewrite_if_udp_checksum_zero,
+    emit_set_key_load, emit_set_lookup, emit_subnet_match, emit_transport_header_load,
     emit_transport_header_match, emit_ttl_range_match, emit_ttl_rewrite, emit_udp_length_rewrite,
     emit_verdict, ifname_pattern_to_bytes, put_rate_limit_attributes,
 };
@@ -86,7 +86,7 @@ impl NftExpr {
             }
             Self::MayBeLoopback(side) => {
                 let first_byte = &Ipv4Addr::LOCALHOST.octets()[..1];
-                let offset = side.ip_header_offset(IpFamily::V4);
+                let offset = side.address_offset_in_ip_header(IpFamily::V4);
                 emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, first_byte);
             }
             Self::IsFamily(family) => {
@@ -181,10 +181,12 @@ impl NftExpr {
                 emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes);
             }
             Self::FragmentOf(next_header) => emit_fragment_nexthdr_match(attrs, next_header),
-            Self::AnyHeaderBit(offset, mask) => emit_any_header_bit_match(attrs, offset, mask),
+            Self::AnyHeaderBit(offset, mask) => {
+                emit_ip_header_any_bit_set_match(attrs, offset, mask);
+            }
             Self::Datagram(ref bytes) => emit_udp_payload_match(attrs, bytes),
             Self::Mark(mark) => mark.encode(attrs),
-            Self::HasSocket => emit_socket_exists_match(attrs),
+            Self::HasSocket => emit_packet_has_local_socket_match(attrs),
             Self::Hops(family, min, max) => emit_ttl_range_match(attrs, family, min, max),
             Self::ToOwnMac => emit_meta_byte_match(attrs, NFT_META_PKTTYPE, libc::PACKET_HOST),
             Self::ToMac(mac) => {
@@ -224,7 +226,7 @@ impl NftExpr {
             Self::Count => emit_named_expr_element(attrs, "counter", |_| {}),
             Self::SetPort(transport, side, port) => emit_port_rewrite(attrs, transport, side, port),
             Self::SetPortWithoutChecksum(side, port) => {
-                emit_port_rewrite_without_checksum(attrs, side, port);
+                emit_port_rewrite_if_udp_checksum_zero(attrs, side, port);
             }
             Self::SetUdpLength(length) => emit_udp_length_rewrite(attrs, Some(length)),
             Self::CopyIpv6LengthToUdp => emit_udp_length_rewrite(attrs, None),
@@ -265,7 +267,7 @@ impl NftExpr {
                 emit_immediate(attrs, &ip.octets());
                 emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V6, NatScope::Address);
             }
-            Self::SetHelper(helper) => helper.encode_objref(attrs),
+            Self::SetHelper(helper) => helper.encode_ct_helper_set_expression(attrs),
             Self::Masquerade => emit_named_expr_element(attrs, "masq", |_| {}),
             Self::NoTrack => emit_named_expr_element(attrs, "notrack", |_| {}),
 
@@ -315,7 +317,7 @@ fn put_element_rate_limit(dynset: &mut AttributeWriter, per_minute: u32, burst: 
 }
 
 /// Matches if any bit of `mask` is set at `offset` of the IP header.
-fn emit_any_header_bit_match(attrs: &mut AttributeWriter, offset: u32, mask: u16) {
+fn emit_ip_header_any_bit_set_match(attrs: &mut AttributeWriter, offset: u32, mask: u16) {
     let mask = mask.to_be_bytes();
     emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, mask.len() as u32);
     emit_bitwise_and(attrs, &mask);

@@ -126,7 +126,7 @@ pub enum NftExpr {
 
     // ---- Limits ----
     /// `(set, grouping, limit)`: counts the packet's connection in a group of the [dynamic
-    /// set](super::NftSet::new_dynamic). Matches if the group then has more open connections than
+    /// set](super::NftSet::new_rule_filled_meter_set). Matches if the group then has more open connections than
     /// the limit.
     OverConnLimit(String, ConnlimitGrouping, u32),
     /// Matches if packets exceed the rate `per_minute`, after an initial `burst`.
@@ -217,7 +217,7 @@ impl NftExpr {
 
     /// Returns whether this expression is an optional header rewrite, which may be left out because
     /// recent kernels refuse rewrites in a user namespace. Port rewrites do not count.
-    pub(super) fn is_header_rewrite(&self) -> bool {
+    pub(super) fn is_optional_header_rewrite(&self) -> bool {
         matches!(
             self,
             Self::SetHops(..)
@@ -247,7 +247,7 @@ pub enum PacketSide {
 impl PacketSide {
     /// Returns the offset of the source or destination address in the IP header (RFC 791 section
     /// 3.1, RFC 8200 section 3).
-    pub(super) fn ip_header_offset(self, family: IpFamily) -> u32 {
+    pub(super) fn address_offset_in_ip_header(self, family: IpFamily) -> u32 {
         match (family, self) {
             (IpFamily::V4, Self::Source) => 12,
             (IpFamily::V4, Self::Destination) => 16,

@@ -75,7 +75,7 @@ impl NftSet {
 
     /// Defines a set that a single rule fills, which nft calls a meter. netpipe neither reads nor
     /// compares such a set, and ruleset listings omit its elements.
-    pub fn new_dynamic(name: impl Into<String>, key: NftDataType) -> Self {
+    pub fn new_rule_filled_meter_set(name: impl Into<String>, key: NftDataType) -> Self {
         Self { is_dynamic: true, ..Self::new(name, &[key], &[]) }
     }
 
@@ -130,7 +130,7 @@ impl NftSet {
 
     /// Encodes the set's definition. `id` must be unique among the new sets of a batch.
     pub(super) fn encode(&self, id: u32, body: &mut AttributeWriter) {
-        let (type_id, length) = concat_type_id_and_len(&self.key);
+        let (type_id, length) = concatenated_nft_type_id_and_len(&self.key);
         body.put_str(NFTA_SET_NAME, &self.name);
         body.put_be32(NFTA_SET_KEY_TYPE, type_id);
         body.put_be32(NFTA_SET_KEY_LEN, length);
@@ -144,7 +144,7 @@ impl NftSet {
             }
             SetKind::Ranges => body.put_be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL),
             SetKind::Map => {
-                let (type_id, length) = concat_type_id_and_len(&self.value);
+                let (type_id, length) = concatenated_nft_type_id_and_len(&self.value);
                 body.put_be32(NFTA_SET_FLAGS, NFT_SET_MAP);
                 body.put_be32(NFTA_SET_DATA_TYPE, type_id);
                 body.put_be32(NFTA_SET_DATA_LEN, length);
@@ -262,7 +262,7 @@ impl NftDataType {
 }
 
 /// Returns nft's type id and the length in bytes for a key or value with these parts.
-fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
+fn concatenated_nft_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
     // A single part keeps its own id and its exact length. In a concatenation, the ids are packed
     // into one number, and each part is padded to whole registers.
     if let [single] = parts {
@@ -477,8 +477,8 @@ mod tests {
     fn each_part_of_a_concatenation_fills_whole_registers() {
         let parts = [NftDataType::Address(IpFamily::V4), NftDataType::Protocol, NftDataType::Port];
         let type_id = 7 << 12 | 12 << 6 | 13;
-        assert_eq!(concat_type_id_and_len(&parts), (type_id, 12));
-        assert_eq!(concat_type_id_and_len(&[NftDataType::Port]), (13, 2));
+        assert_eq!(concatenated_nft_type_id_and_len(&parts), (type_id, 12));
+        assert_eq!(concatenated_nft_type_id_and_len(&[NftDataType::Port]), (13, 2));
         assert_eq!(decode_concat_type_id(type_id), Some(parts.into()));
         assert_eq!(decode_concat_type_id(type_id << BITS_PER_CONCAT_TYPE | 10), None);
 

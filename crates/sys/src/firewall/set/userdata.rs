@@ -82,13 +82,13 @@ fn encode_typeof(set: &NftSet, entry_type: u8, parts: &[NftDataType]) -> Vec<u8>
 /// concatenation, as in `ip daddr . th dport`.
 fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
     if let [part] = parts {
-        return encode_part_expression(*part);
+        return encode_typeof_expr_for_one_field(*part);
     }
-    let part_expressions = parts.iter().copied().map(encode_part_expression);
+    let part_expressions = parts.iter().copied().map(encode_typeof_expr_for_one_field);
     encode_expr_kind_and_data(EXPR_CONCAT, &encode_tlv_list(part_expressions))
 }
 
-fn encode_part_expression(part: NftDataType) -> Vec<u8> {
+fn encode_typeof_expr_for_one_field(part: NftDataType) -> Vec<u8> {
     // Each sample is a kind of expression with a few numbers, such as a header and one of its
     // fields.
     let expression = |kind: u32, details: &[u32]| {

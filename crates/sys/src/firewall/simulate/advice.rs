@@ -73,7 +73,7 @@ impl FirewallBlockerAdvice {
 
         let flow = &widen_flow_for_allow_rule(flow);
         let firewall = Firewall::detect(backend, base, dropping_chain, visited_chains);
-        let fix = firewall.format_fix(flow, base, drop_location, visited_chains);
+        let fix = firewall.format_fix_allowing_flow(flow, base, drop_location, visited_chains);
 
         let blocker = firewall.describe_blocker(base, dropping_chain);
         let cause = drop_location.cause;
@@ -89,7 +89,7 @@ impl FirewallBlockerAdvice {
 
     /// Returns whether running this fix first would change the rule number that `other`'s fix
     /// refers to.
-    pub fn would_shift_rule_index_of(&self, other: &Self) -> bool {
+    pub fn would_fix_renumber_rule_of_other_fix(&self, other: &Self) -> bool {
         let (Some((chain, after_rule)), Some((other_chain, other_after_rule))) =
             (&self.position, &other.position)
         else {
@@ -105,7 +105,11 @@ impl FirewallBlockerAdvice {
     /// bridges. This container belongs to a tenant, an isolated group of networks behind its own
     /// router, so the host sees neither, and the rule does not match `flow`. In the suggested rule,
     /// `npr+` matches the host's links to those routers.
-    pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
+    pub fn advice_for_rule_missing_published_port(
+        flow: &SimulatedFlow,
+        chain: &str,
+        port: u16,
+    ) -> Self {
         let protocol = protocol_name(flow);
         let family = flow.family();
         Self {
@@ -214,7 +218,7 @@ impl Firewall {
 
     /// Formats the command that allows the flow in this firewall's syntax, or prose for a `bridge`
     /// table.
-    fn format_fix(
+    fn format_fix_allowing_flow(
         self,
         flow: &SimulatedFlow,
         base: &BaseChain,

@@ -87,7 +87,7 @@ pub(super) fn is_ufw_user_chain(chain: &str) -> bool {
 /// Formats the ufw command that allows the flow. `is_denied` means that a user's ufw rule drops the
 /// flow, so the new rule must come first.
 pub(super) fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
-    let ufw = command!("ufw").literal_if(flow.hook == FilterHook::Forward, "route");
+    let ufw = command!("ufw").append_literal_if(flow.hook == FilterHook::Forward, "route");
     // ufw assumes incoming traffic. An outgoing rule needs `out`, unless it gets `out on <LINK>`
     // below.
     let needs_out = flow.hook == FilterHook::Output && flow.scope.output.is_none();
@@ -96,7 +96,7 @@ pub(super) fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) ->
         MatchKeywords { input: "in on", output: "out on", source: "from", destination: "to" };
     let scope = build_match_arguments(&flow.scope, keywords);
     // In ufw's syntax, a port follows a destination, so `to any` stands in for a missing one.
-    let to = ShellCommand::default().literal_if(flow.scope.destination.is_none(), "to any");
+    let to = ShellCommand::default().append_literal_if(flow.scope.destination.is_none(), "to any");
     let service = match flow.service {
         FlowProtocol::Any | FlowProtocol::Ping | FlowProtocol::Pong => ShellCommand::default(),
         FlowProtocol::Tcp(port) => command!(..to, "port", port, "proto tcp"),
@@ -105,7 +105,8 @@ pub(super) fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) ->
         FlowProtocol::Gre => to.literal("proto gre"),
     };
 
-    let rule = command!("allow").literal_if(needs_out, "out").append(&scope).append(&service);
+    let rule =
+        command!("allow").append_literal_if(needs_out, "out").append(&scope).append(&service);
     let mut commands = ufw.clone().append(&rule);
     if is_denied {
         // ufw refuses to prepend a rule if it already has any rule for the same traffic, and only a
@@ -291,17 +292,17 @@ pub(super) fn format_firewalld_allow_command(
     // Zones filter only traffic to the host, so routed and outgoing traffic needs a policy.
     let commands = match flow.hook {
         FilterHook::Input => zone_command.joined("--add-rich-rule=", &rich_rule),
-        FilterHook::Output => OUTPUT_POLICY.build_commands(&rich_rule),
+        FilterHook::Output => OUTPUT_POLICY.build_firewalld_policy_commands(&rich_rule),
         FilterHook::Forward if flow.is_bridged => {
-            build_zone_forward_commands(&zone_command, &flow.input)
+            build_firewalld_zone_forward_commands(&zone_command, &flow.input)
         }
         // A deny rule or another policy drops the flow, so the accept rule goes into a policy that
         // runs early.
         FilterHook::Forward if is_denied || dropping_chain.contains("_policy_") => {
-            EARLY_FORWARD_POLICY.build_commands(&rich_rule)
+            EARLY_FORWARD_POLICY.build_firewalld_policy_commands(&rich_rule)
         }
         // Only the zone's default blocks the flow, so let all other policies run first.
-        FilterHook::Forward => LAST_FORWARD_POLICY.build_commands(&rich_rule),
+        FilterHook::Forward => LAST_FORWARD_POLICY.build_firewalld_policy_commands(&rich_rule),
     };
 
     // A rich rule cannot match an interface, so warn that the rule is wider than needed.
@@ -318,7 +319,10 @@ pub(super) fn format_firewalld_allow_command(
 ///
 /// Keeping the zone leaves the bridge's access to the host unchanged. `zone_command` is the start
 /// of a firewall-cmd command for that zone.
-fn build_zone_forward_commands(zone_command: &ShellCommand, bridge: &str) -> ShellCommand {
+fn build_firewalld_zone_forward_commands(
+    zone_command: &ShellCommand,
+    bridge: &str,
+) -> ShellCommand {
     let add_bridge = zone_command.clone().joined("--add-interface=", bridge);
     add_bridge.and_then(zone_command).literal("--add-forward")
 }
@@ -340,7 +344,7 @@ const LAST_FORWARD_POLICY: FirewalldPolicy =
 
 impl FirewalldPolicy {
     /// Creates the policy, which may already exist, and adds `rich_rule` to it.
-    fn build_commands(self, rich_rule: &str) -> ShellCommand {
+    fn build_firewalld_policy_commands(self, rich_rule: &str) -> ShellCommand {
         let Self { name, ingress_zone, priority } = self;
         let firewall_cmd = || ShellCommand::default().literal(FIREWALL_CMD_PERMANENT);
         let policy = || firewall_cmd().joined("--policy=", name);
@@ -422,7 +426,7 @@ mod tests {
              # and save it with your other rules"
         );
         assert_eq!(
-            OUTPUT_POLICY.build_commands("rule accept").to_string(),
+            OUTPUT_POLICY.build_firewalld_policy_commands("rule accept").to_string(),
             "firewall-cmd --permanent -q --new-policy=netpipe-out || true; \
              firewall-cmd --permanent --policy=netpipe-out --set-priority=-1 && \
              firewall-cmd --permanent --policy=netpipe-out --add-ingress-zone=HOST && \

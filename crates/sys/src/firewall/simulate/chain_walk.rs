@@ -66,7 +66,7 @@ impl SimulatedRuleMatch {
     ///
     /// `rules` has one pair per rule. The first part is the verdict, or `None` if the packet cannot
     /// match. The second says whether the rule may drop any packet at all.
-    pub(super) fn collect_for_chain(
+    pub(super) fn collect_matching_rules_plus_return(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
         let mut matching_rules = Vec::new();
@@ -87,7 +87,7 @@ impl SimulatedRuleMatch {
     /// Records one condition of the rule; `matches` is `None` if the condition cannot be decided.
     /// Returns `None` if the condition is certainly false, so that the caller can abandon the rule
     /// with `?`.
-    pub(super) fn add_condition(&mut self, matches: Option<bool>) -> Option<()> {
+    pub(super) fn record_condition_result(&mut self, matches: Option<bool>) -> Option<()> {
         self.has_condition = true;
         if matches.is_none() {
             self.is_certain = false;
@@ -128,7 +128,7 @@ impl DropLocation {
     }
 
     /// Returns whether the drop is unconditional, and no earlier rule of its chain may drop a packet.
-    fn is_only_drop_of_chain(&self) -> bool {
+    fn is_sole_unconditional_drop_in_chain(&self) -> bool {
         let (_, earlier_drop_rule) = self.accept_position;
         self.cause == DropCause::LastRule && earlier_drop_rule == NO_RULE
     }
@@ -194,7 +194,7 @@ impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
         base: &str,
         policy_drops: bool,
     ) -> Result<Option<DropLocation>> {
-        let outcome = self.evaluate_chain(base, 0)?;
+        let outcome = self.simulate_packet_through_chain(base, 0)?;
         if outcome.may_pass {
             return Ok(None);
         }
@@ -255,7 +255,7 @@ impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
 
     /// Returns what may happen to the packet in `chain`, stopping as soon as it may be accepted. A
     /// chain nested deeper than `MAX_JUMP_DEPTH` is assumed to accept the packet.
-    fn evaluate_chain(&mut self, chain: &str, depth: usize) -> Result<ChainOutcome> {
+    fn simulate_packet_through_chain(&mut self, chain: &str, depth: usize) -> Result<ChainOutcome> {
         if let Some(cached) = self.seen.get(chain) {
             return Ok(cached.clone());
         }
@@ -266,7 +266,8 @@ impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
             if outcome.may_pass {
                 break;
             }
-            let continuation = self.follow_rule(chain, &rule, depth, &mut outcome)?;
+            let continuation =
+                self.simulate_verdict_of_matched_rule(chain, &rule, depth, &mut outcome)?;
             // Keep the earliest return. In a base chain, a suggested accept rule has to come before
             // that return.
             if continuation == Continuation::CallingChain && outcome.first_return.is_none() {
@@ -285,7 +286,7 @@ impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
 
     /// Adds to `outcome` the accepts and drops that a packet may meet if it matches `rule`. Returns
     /// where the packet may go on from there.
-    fn follow_rule(
+    fn simulate_verdict_of_matched_rule(
         &mut self,
         chain: &str,
         rule: &SimulatedRuleMatch,
@@ -308,12 +309,12 @@ impl<F: FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>> ChainWalker<F> {
             NftVerdict::Goto(target) => (target, Continuation::CallingChain),
         };
 
-        let target_outcome = self.evaluate_chain(target, depth + 1)?;
+        let target_outcome = self.simulate_packet_through_chain(target, depth + 1)?;
         outcome.may_pass |= target_outcome.may_pass;
         if let Some(mut drop_location) = target_outcome.drop_location {
             // If the target chain just drops everything, suggest adding the accept rule to the
             // calling chain instead. Other rules may share such a log-and-drop chain.
-            if drop_location.is_only_drop_of_chain() {
+            if drop_location.is_sole_unconditional_drop_in_chain() {
                 drop_location.accept_position = (chain.to_owned(), rule.last_drop_rule);
             }
             outcome.drop_location = Some(drop_location);
@@ -341,7 +342,7 @@ mod tests {
         policy_drops: bool,
     ) -> Option<(String, DropCause)> {
         let collect_chain = |rules: &[SimulatedRuleMatch]| {
-            SimulatedRuleMatch::collect_for_chain(
+            SimulatedRuleMatch::collect_matching_rules_plus_return(
                 rules.iter().map(|rule| (Some(rule.clone()), true)),
             )
         };
@@ -355,7 +356,7 @@ mod tests {
     fn every_rule_that_may_stop_a_packet_is_a_hazard() {
         let certain = SimulatedRuleMatch::new_unconditional;
         let mut maybe = certain(Accept);
-        maybe.add_condition(None);
+        maybe.record_condition_result(None);
         let jump = certain(Jump("inner".into()));
         let base = [maybe, jump.clone(), jump, certain(Return), certain(Drop)];
         let inner = [certain(Drop), certain(Accept), certain(Drop)];
@@ -375,7 +376,7 @@ mod tests {
         let certain = SimulatedRuleMatch::new_unconditional;
         let maybe = |verdict| {
             let mut rule = certain(verdict);
-            rule.add_condition(None);
+            rule.record_condition_result(None);
             rule
         };
         let dropped_at = |chain: &str, cause| Some((chain.to_owned(), cause));

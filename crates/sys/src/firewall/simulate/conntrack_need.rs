@@ -27,7 +27,7 @@ struct StatefulDropSummary {
 
 impl StatefulDropSummary {
     /// Adds one rule of the chain. `effect` is what may happen to a packet that matches the rule.
-    fn add_rule(&mut self, rule: &SimulatedRuleMatch, effect: Self) {
+    fn fold_rule_into_stateful_summary(&mut self, rule: &SimulatedRuleMatch, effect: Self) {
         self.has_stateful_rule |= rule.is_stateful;
         self.may_drop |= effect.may_drop;
         // A drop depends on state if this rule or an earlier one is stateful.
@@ -54,7 +54,7 @@ pub(super) fn drops_depend_on_conntrack(
     // A rule without a verdict is represented as a jump to a placeholder, which is an empty chain.
     let empty_chain = StatefulDropSummary { may_return: true, ..StatefulDropSummary::default() };
     let mut summaries = BTreeMap::from([(NO_VERDICT_JUMP_TARGET.to_owned(), empty_chain)]);
-    let summary = summarize_chain(&mut read_rules, base, &mut summaries)?;
+    let summary = summarize_stateful_drops_of_chain(&mut read_rules, base, &mut summaries)?;
 
     // The packet may fall off the end of the base chain into a drop policy, after passing a
     // stateful rule that might have accepted it.
@@ -63,7 +63,7 @@ pub(super) fn drops_depend_on_conntrack(
 }
 
 /// Summarizes `chain` and the chains that it calls. `summaries` caches the results by chain name.
-fn summarize_chain(
+fn summarize_stateful_drops_of_chain(
     read_rules: &mut impl FnMut(&str) -> Result<Vec<SimulatedRuleMatch>>,
     chain: &str,
     summaries: &mut BTreeMap<String, StatefulDropSummary>,
@@ -80,7 +80,7 @@ fn summarize_chain(
     for rule in read_rules(chain)? {
         let effect = match &rule.verdict {
             NftVerdict::Jump(target_chain) | NftVerdict::Goto(target_chain) => {
-                summarize_chain(read_rules, target_chain, summaries)?
+                summarize_stateful_drops_of_chain(read_rules, target_chain, summaries)?
             }
             verdict => StatefulDropSummary {
                 may_drop: *verdict == NftVerdict::Drop,
@@ -89,7 +89,7 @@ fn summarize_chain(
             },
         };
 
-        summary.add_rule(&rule, effect);
+        summary.fold_rule_into_stateful_summary(&rule, effect);
 
         // Returning from a jump leads to the next rule. Any other return leaves this chain.
         if effect.may_return {

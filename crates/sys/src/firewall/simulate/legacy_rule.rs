@@ -40,7 +40,7 @@ pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<Simulate
             "--comment" => {}
             _ => {
                 let holds = evaluate_match_option(option.name, option.value, flow);
-                matched.add_condition(holds.map(|holds| holds != option.is_negated))?;
+                matched.record_condition_result(holds.map(|holds| holds != option.is_negated))?;
             }
         }
     }
@@ -94,8 +94,8 @@ fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Opt
         "-i" => Some(matches_ifname_pattern(Some(value), &flow.input)),
         "-o" => Some(matches_ifname_pattern(Some(value), &flow.output)),
         "--ctstate" | "--state" => Some(
-            list_contains(value, state_name)
-                || (flow.is_translated && list_contains(value, "DNAT")),
+            comma_list_contains(value, state_name)
+                || (flow.is_translated && comma_list_contains(value, "DNAT")),
         ),
         // A flow that stands for all packets has only interfaces and a state.
         _ if flow.is_any_packet => None,
@@ -113,21 +113,21 @@ fn evaluate_header_option(option: &str, value: &str, flow: &SimulatedFlow) -> Op
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
         "-p" => {
-            list_contains(value, protocol_name)
-                || list_contains(value, &protocol_number.to_string())
+            comma_list_contains(value, protocol_name)
+                || comma_list_contains(value, &protocol_number.to_string())
         }
         "--sport" | "--sports" => port_list_contains(value, flow.source_port()),
         "--dport" | "--dports" => port_list_contains(value, flow.destination_port()?),
-        "--dst-type" => list_contains(value, address_type_name),
+        "--dst-type" => comma_list_contains(value, address_type_name),
         "--icmp-type" | "--icmpv6-type" => {
-            list_contains(value, "any")
+            comma_list_contains(value, "any")
                 || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
         }
         _ => return None,
     })
 }
 
-fn list_contains(list: &str, word: &str) -> bool {
+fn comma_list_contains(list: &str, word: &str) -> bool {
     list.split(',').any(|listed| listed == word)
 }
 

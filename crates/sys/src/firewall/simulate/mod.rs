@@ -68,7 +68,7 @@ type RawNftRule = Vec<u8>;
 enum EntryPoint {
     Nft(BaseChain),
     /// The built-in chain of the legacy `filter` table for the flow's hook. Reading that table runs
-    /// a program, so it is put off until `open_entry_point`.
+    /// a program, so it is put off until `resolve_entry_point_to_base_chain`.
     Legacy,
 }
 
@@ -82,7 +82,7 @@ impl FirewallSimulator {
     pub fn open() -> Result<Self> {
         let mut nft = NftBackend::open()?;
         Ok(Self {
-            nft_base_chains: nft.query_or_default(
+            nft_base_chains: nft.query_or_empty_if_nftables_missing(
                 "cannot list the nf_tables chains",
                 base_chains::list_foreign_base_chains,
             )?,
@@ -102,11 +102,12 @@ impl FirewallSimulator {
         let mut blockers = Vec::new();
         // Each base chain can drop the flow whatever the others decide, so each is walked
         // separately.
-        for entry_point in self.entry_points_of(flow, bridge_flags)? {
-            let entry_chain = self.open_entry_point(entry_point, flow);
+        for entry_point in self.list_base_chains_at_flow_hook(flow, bridge_flags)? {
+            let entry_chain = self.resolve_entry_point_to_base_chain(entry_point, flow);
             let base = &entry_chain.base;
-            let mut walker =
-                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry_chain, chain, flow));
+            let mut walker = ChainWalker::new(|chain: &str| {
+                self.list_chain_rules_flow_may_match(&entry_chain, chain, flow)
+            });
             let policy_drops = is_dropped_by_policy(base, flow);
             if let Some(drop_location) = walker.find_drop_location(&base.name, policy_drops)? {
                 blockers.push(FirewallBlockerAdvice::new(
@@ -130,10 +131,11 @@ impl FirewallSimulator {
     ) -> Result<Vec<String>> {
         let mut chains = Vec::new();
         // The bridge flags matter only for a bridged flow, so the defaults will do.
-        for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
-            let entry_chain = self.open_entry_point(entry_point, flow);
-            let mut walker =
-                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry_chain, chain, flow));
+        for entry_point in self.list_base_chains_at_flow_hook(flow, BridgeNfCallFlags::default())? {
+            let entry_chain = self.resolve_entry_point_to_base_chain(entry_point, flow);
+            let mut walker = ChainWalker::new(|chain: &str| {
+                self.list_chain_rules_flow_may_match(&entry_chain, chain, flow)
+            });
             chains.extend(walker.find_chains_that_may_drop(&entry_chain.base.name, past_accepts)?);
         }
         Ok(chains)
@@ -141,17 +143,17 @@ impl FirewallSimulator {
 
     /// Returns the verdicts of the rules in one chain that certainly match a routed flow, in both
     /// backends.
-    pub fn certain_verdicts_in_chain(
+    pub fn verdicts_of_surely_matching_rules(
         &mut self,
         flow: &SimulatedFlow,
         table: &str,
         chain: &str,
     ) -> Result<Vec<NftVerdict>> {
         let mut verdicts = Vec::new();
-        for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
-            let entry_chain = self.open_entry_point(entry_point, flow);
+        for entry_point in self.list_base_chains_at_flow_hook(flow, BridgeNfCallFlags::default())? {
+            let entry_chain = self.resolve_entry_point_to_base_chain(entry_point, flow);
             if entry_chain.base.table == table {
-                let rules = self.evaluate_chain(&entry_chain, chain, flow)?;
+                let rules = self.list_chain_rules_flow_may_match(&entry_chain, chain, flow)?;
                 let certain_rules = rules.into_iter().filter(|rule| rule.is_certain);
                 verdicts.extend(certain_rules.map(|rule| rule.verdict));
             }
@@ -162,8 +164,12 @@ impl FirewallSimulator {
     /// Returns whether the firewall would need connection tracking to filter traffic between the
     /// bridge's ports correctly, if br_netfilter were on. A rule that matches only invalid packets
     /// does not count, because nearly every firewall has one.
-    pub fn has_stateful_rules(&mut self, bridge: &str, family: IpFamily) -> Result<bool> {
-        // Read the legacy table here, because `legacy_listing` would treat an unreadable one as
+    pub fn does_bridge_filtering_need_conntrack(
+        &mut self,
+        bridge: &str,
+        family: IpFamily,
+    ) -> Result<bool> {
+        // Read the legacy table here, because `cached_legacy_filter_table_dump` would treat an unreadable one as
         // empty.
         if let Entry::Vacant(slot) = self.legacy_listings.entry(family) {
             // If the rules cannot be read, assume that they are stateful.
@@ -174,10 +180,11 @@ impl FirewallSimulator {
         }
 
         let mut needs_conntrack = false;
-        for flow in flows_in_each_conntrack_state(bridge, family) {
-            for entry_point in self.forwarding_entry_points(family) {
-                let entry_chain = self.open_entry_point(entry_point, &flow);
-                let read_rules = |chain: &str| self.evaluate_chain(&entry_chain, chain, &flow);
+        for flow in build_reply_new_and_untracked_flows(bridge, family) {
+            for entry_point in self.list_base_chains_on_forward_path(family) {
+                let entry_chain = self.resolve_entry_point_to_base_chain(entry_point, &flow);
+                let read_rules =
+                    |chain: &str| self.list_chain_rules_flow_may_match(&entry_chain, chain, &flow);
                 needs_conntrack |= conntrack_need::drops_depend_on_conntrack(
                     read_rules,
                     &entry_chain.base.name,
@@ -189,7 +196,7 @@ impl FirewallSimulator {
     }
 
     /// Lists where `flow` enters a table at its one hook, such as input or forward.
-    fn entry_points_of(
+    fn list_base_chains_at_flow_hook(
         &self,
         flow: &SimulatedFlow,
         bridge_flags: BridgeNfCallFlags,
@@ -219,9 +226,9 @@ impl FirewallSimulator {
         Ok(entry_points)
     }
 
-    /// Lists where a forwarded packet of `family` enters a table. Unlike `entry_points_of`, this
+    /// Lists where a forwarded packet of `family` enters a table. Unlike `list_base_chains_at_flow_hook`, this
     /// covers three hooks: prerouting, forward and postrouting.
-    fn forwarding_entry_points(&self, family: IpFamily) -> Vec<EntryPoint> {
+    fn list_base_chains_on_forward_path(&self, family: IpFamily) -> Vec<EntryPoint> {
         let forwarding_hooks =
             [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
 
@@ -238,32 +245,41 @@ impl FirewallSimulator {
 
     /// Returns the base chain at which `flow` enters. For the legacy table, this reads the listing
     /// to learn the chain's policy.
-    fn open_entry_point(&mut self, entry_point: EntryPoint, flow: &SimulatedFlow) -> EntryChain {
+    fn resolve_entry_point_to_base_chain(
+        &mut self,
+        entry_point: EntryPoint,
+        flow: &SimulatedFlow,
+    ) -> EntryChain {
         match entry_point {
             EntryPoint::Nft(base) => EntryChain { backend: FirewallBackend::Nft, base },
             EntryPoint::Legacy => EntryChain {
                 backend: FirewallBackend::Legacy,
-                base: parse_legacy_base_chain(self.legacy_listing(flow.family()), flow),
+                base: parse_legacy_base_chain(
+                    self.cached_legacy_filter_table_dump(flow.family()),
+                    flow,
+                ),
             },
         }
     }
 
     /// Returns the rules of `chain`, in the table of `entry`, that `flow` may match.
-    fn evaluate_chain(
+    fn list_chain_rules_flow_may_match(
         &mut self,
         entry: &EntryChain,
         chain: &str,
         flow: &SimulatedFlow,
     ) -> Result<Vec<SimulatedRuleMatch>> {
         match entry.backend {
-            FirewallBackend::Nft => self.evaluate_nft_chain(&entry.base, chain, flow),
-            FirewallBackend::Legacy => {
-                Ok(evaluate_legacy_chain(self.legacy_listing(flow.family()), chain, flow))
-            }
+            FirewallBackend::Nft => self.list_nft_rules_flow_may_match(&entry.base, chain, flow),
+            FirewallBackend::Legacy => Ok(list_legacy_rules_flow_may_match(
+                self.cached_legacy_filter_table_dump(flow.family()),
+                chain,
+                flow,
+            )),
         }
     }
 
-    fn evaluate_nft_chain(
+    fn list_nft_rules_flow_may_match(
         &mut self,
         base: &BaseChain,
         chain: &str,
@@ -289,10 +305,10 @@ impl FirewallSimulator {
             let may_drop = nft_rule::rule_may_drop_packets(rule);
             (verdict, may_drop)
         });
-        Ok(SimulatedRuleMatch::collect_for_chain(evaluated))
+        Ok(SimulatedRuleMatch::collect_matching_rules_plus_return(evaluated))
     }
 
-    fn legacy_listing(&mut self, family: IpFamily) -> &str {
+    fn cached_legacy_filter_table_dump(&mut self, family: IpFamily) -> &str {
         self.legacy_listings.entry(family).or_insert_with(|| {
             // Treat an unreadable table as empty; `netpipe doctor` reports it separately.
             iptables_legacy::dump_filter_table(family).ok().flatten().unwrap_or_default()
@@ -302,7 +318,7 @@ impl FirewallSimulator {
 
 /// Returns three packets between the ports of `bridge`: a reply, a connection's first packet, and
 /// an untracked packet.
-fn flows_in_each_conntrack_state(bridge: &str, family: IpFamily) -> [SimulatedFlow; 3] {
+fn build_reply_new_and_untracked_flows(bridge: &str, family: IpFamily) -> [SimulatedFlow; 3] {
     let any_address: IpAddr = match family {
         IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
         IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
@@ -317,7 +333,7 @@ fn flows_in_each_conntrack_state(bridge: &str, family: IpFamily) -> [SimulatedFl
 
 /// Returns the rules of a legacy `chain` that `flow` may match. In `listing`, each rule is a line
 /// that starts with `-A <CHAIN>`.
-fn evaluate_legacy_chain(
+fn list_legacy_rules_flow_may_match(
     listing: &str,
     chain: &str,
     flow: &SimulatedFlow,
@@ -329,11 +345,11 @@ fn evaluate_legacy_chain(
         let may_drop = legacy_rule::rule_may_drop_packets(rule);
         (verdict, may_drop)
     });
-    SimulatedRuleMatch::collect_for_chain(evaluated)
+    SimulatedRuleMatch::collect_matching_rules_plus_return(evaluated)
 }
 
 fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<RawNftRule>> {
-    nft.query_or_default("cannot list the nf_tables rules", |nf| {
+    nft.query_or_empty_if_nftables_missing("cannot list the nf_tables rules", |nf| {
         let mut table = nf.table_reader(base.family, &base.table);
         table.list_rules(chain, &|rule| Some(rule.0.to_vec()))
     })
@@ -376,8 +392,9 @@ fn lookup_key_in_kernel_set(
     set: &str,
     key: &[Option<u8>],
 ) -> SetLookupResult {
-    let result =
-        nft.query_or_default("cannot read an nf_tables set", |nf| query_set(nf, base, set, key));
+    let result = nft.query_or_empty_if_nftables_missing("cannot read an nf_tables set", |nf| {
+        query_nft_set_for_key(nf, base, set, key)
+    });
     match result {
         Ok(Some(answer)) => answer,
         Ok(None) | Err(_) => SetLookupResult::Unknown,
@@ -386,7 +403,7 @@ fn lookup_key_in_kernel_set(
 
 /// Asks the kernel whether `set` contains `key`. Returns `None` if the set does not exist, or the
 /// key is not fully known.
-fn query_set(
+fn query_nft_set_for_key(
     nf: &mut NfnetlinkSocket,
     base: &BaseChain,
     set: &str,
@@ -397,7 +414,7 @@ fn query_set(
     let Some(key_length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
         return Ok(None);
     };
-    let Some(known_key) = known_prefix(key, key_length as usize) else {
+    let Some(known_key) = leading_bytes_if_all_known(key, key_length as usize) else {
         return Ok(None);
     };
 
@@ -411,7 +428,7 @@ fn query_set(
 }
 
 /// Returns the first `length` bytes, if all of them are known.
-fn known_prefix(bytes: &[Option<u8>], length: usize) -> Option<Vec<u8>> {
+fn leading_bytes_if_all_known(bytes: &[Option<u8>], length: usize) -> Option<Vec<u8>> {
     bytes.get(..length)?.iter().copied().collect()
 }
 

@@ -81,7 +81,7 @@ pub(super) fn evaluate_rule(
     };
 
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
-        let step = evaluation.run_expression(AttributeReader(element), lookup_set)?;
+        let step = evaluation.simulate_nft_expression(AttributeReader(element), lookup_set)?;
         if let Step::Verdict(verdict) = step {
             return Some(SimulatedRuleMatch { verdict, ..evaluation.matched });
         }
@@ -117,7 +117,7 @@ struct RuleEvaluation<'a> {
 }
 
 impl RuleEvaluation<'_> {
-    fn run_expression(
+    fn simulate_nft_expression(
         &mut self,
         element: AttributeReader<'_>,
         lookup_set: SetLookupFn<'_>,
@@ -138,15 +138,17 @@ impl RuleEvaluation<'_> {
             "fib" => self.store(data, NFTA_FIB_DREG, simulate_fib_addrtype_load(data, flow)),
             "bitwise" => self.store(data, NFTA_BITWISE_DREG, self.registers.evaluate_bitwise(data)),
 
-            "cmp" => self.matched.add_condition(self.registers.evaluate_cmp(data))?,
-            "range" => self.matched.add_condition(self.registers.evaluate_range(data))?,
+            "cmp" => self.matched.record_condition_result(self.registers.evaluate_cmp(data))?,
+            "range" => self.matched.record_condition_result(self.registers.evaluate_range(data))?,
             // `match` wraps an iptables module (`-m`). A comment is stored as one, but tests
             // nothing.
             "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
-            "match" => self.matched.add_condition(xt_match::evaluate_match(data, flow))?,
-            "lookup" => return self.run_lookup(data, lookup_set),
+            "match" => {
+                self.matched.record_condition_result(xt_match::evaluate_match(data, flow))?;
+            }
+            "lookup" => return self.simulate_set_or_map_lookup(data, lookup_set),
 
-            name => return self.run_verdict_or_unknown(name, data),
+            name => return self.simulate_verdict_or_mark_uncertain(name, data),
         }
         Some(Step::Continue)
     }
@@ -163,7 +165,7 @@ impl RuleEvaluation<'_> {
 
     /// Runs a lookup in a set or map. The lookup is a condition on the key, and in a verdict map it
     /// may also end the rule with a verdict.
-    fn run_lookup(
+    fn simulate_set_or_map_lookup(
         &mut self,
         data: AttributeReader<'_>,
         lookup_set: SetLookupFn<'_>,
@@ -172,7 +174,7 @@ impl RuleEvaluation<'_> {
         let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
 
         let is_inverted = data.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
-        self.matched.add_condition(match result {
+        self.matched.record_condition_result(match result {
             SetLookupResult::Absent => Some(is_inverted),
             SetLookupResult::Present(_) => Some(!is_inverted),
             SetLookupResult::Unknown => None,
@@ -185,7 +187,7 @@ impl RuleEvaluation<'_> {
         Some(match result {
             SetLookupResult::Present(verdict) => Step::from(verdict),
             SetLookupResult::Unknown if is_verdict_map_lookup(data) => {
-                Step::Verdict(assumed_map_verdict(self.flow))
+                Step::Verdict(fallback_verdict_for_unknown_map_key(self.flow))
             }
             SetLookupResult::Unknown | SetLookupResult::Absent => Step::Continue,
         })
@@ -193,7 +195,11 @@ impl RuleEvaluation<'_> {
 
     /// Runs an expression that either gives a verdict, or is not modelled here and so makes the
     /// match uncertain.
-    fn run_verdict_or_unknown(&mut self, name: &str, data: AttributeReader<'_>) -> Option<Step> {
+    fn simulate_verdict_or_mark_uncertain(
+        &mut self,
+        name: &str,
+        data: AttributeReader<'_>,
+    ) -> Option<Step> {
         let target = data.find_str(NFTA_TARGET_NAME);
         Some(match name {
             "immediate" if data.find_be32(NFTA_IMMEDIATE_DREG) == Some(NFT_REG_VERDICT) => {
@@ -207,8 +213,8 @@ impl RuleEvaluation<'_> {
             "target" if target == Some("NFQUEUE") => Step::Verdict(NftVerdict::Accept),
             // An unknown expression may overwrite any register, and may or may not match.
             _ => {
-                self.registers.forget_all();
-                self.matched.add_condition(None)?;
+                self.registers.mark_all_registers_unknown();
+                self.matched.record_condition_result(None)?;
                 Step::Continue
             }
         })
@@ -226,7 +232,7 @@ fn is_verdict_map_lookup(lookup: AttributeReader<'_>) -> bool {
 /// Returns the verdict to assume when the lookup in a verdict map has an unknown result. If the
 /// flow represents all packets, the map presumably drops some of them. A single packet gets the
 /// benefit of the doubt, which avoids a false warning.
-fn assumed_map_verdict(flow: &SimulatedFlow) -> NftVerdict {
+fn fallback_verdict_for_unknown_map_key(flow: &SimulatedFlow) -> NftVerdict {
     if flow.is_any_packet { NftVerdict::Drop } else { NftVerdict::Accept }
 }
 
@@ -291,7 +297,7 @@ impl NftRegisters {
         }
     }
 
-    fn forget_all(&mut self) {
+    fn mark_all_registers_unknown(&mut self) {
         self.0.fill(None);
     }
 

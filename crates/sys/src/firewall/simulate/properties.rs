@@ -275,10 +275,10 @@ fn append_random_match(
     generator: &mut ValueGenerator<'_>,
 ) -> String {
     let LoadedCondition { listed: condition, compared_bytes } = match generator.gen_below(4) {
-        0 => load_random_interface(attrs, generator),
-        1 => load_random_subnet(attrs, flow, generator),
-        2 => load_random_protocol(attrs, generator),
-        _ => load_random_port(attrs, generator),
+        0 => encode_random_ifname_load(attrs, generator),
+        1 => encode_random_subnet_load(attrs, flow, generator),
+        2 => encode_random_protocol_load(attrs, generator),
+        _ => encode_random_port_load(attrs, generator),
     };
 
     let (sign, operation) = generator.pick_one(&[("", wire::OP_EQ), ("! ", wire::OP_NEQ)]);
@@ -287,7 +287,7 @@ fn append_random_match(
     format!("{sign}{condition} ")
 }
 
-fn load_random_interface(
+fn encode_random_ifname_load(
     attrs: &mut AttributeWriter,
     generator: &mut ValueGenerator<'_>,
 ) -> LoadedCondition {
@@ -303,7 +303,7 @@ fn load_random_interface(
     }
 }
 
-fn load_random_subnet(
+fn encode_random_subnet_load(
     attrs: &mut AttributeWriter,
     flow: &SimulatedFlow,
     generator: &mut ValueGenerator<'_>,
@@ -313,7 +313,7 @@ fn load_random_subnet(
     let subnet = generator.gen_subnet_around(address);
 
     let mask = ip_to_bytes(subnet.mask());
-    let offset = direction.packet_side().ip_header_offset(flow.family());
+    let offset = direction.packet_side().address_offset_in_ip_header(flow.family());
     encode_payload_load(attrs, wire::NETWORK_HEADER, offset, mask.len() as u32);
     let zeros = vec![0_u8; mask.len()];
     let registers = [(wire::BITWISE_SREG, wire::REG_1), (wire::BITWISE_DREG, wire::REG_1)];
@@ -325,7 +325,7 @@ fn load_random_subnet(
     }
 }
 
-fn load_random_protocol(
+fn encode_random_protocol_load(
     attrs: &mut AttributeWriter,
     generator: &mut ValueGenerator<'_>,
 ) -> LoadedCondition {
@@ -334,7 +334,7 @@ fn load_random_protocol(
     LoadedCondition { listed: format!("-p {name}"), compared_bytes: vec![number] }
 }
 
-fn load_random_port(
+fn encode_random_port_load(
     attrs: &mut AttributeWriter,
     generator: &mut ValueGenerator<'_>,
 ) -> LoadedCondition {

@@ -34,7 +34,7 @@ impl MatchInfo<'_> {
     }
 
     /// Returns whether `port` is in the inclusive range whose two bounds start at `offset`.
-    fn range_contains(self, offset: usize, port: u16) -> Option<bool> {
+    fn port_range_at_offset_contains(self, offset: usize, port: u16) -> Option<bool> {
         Some((self.u16_at(offset)?..=self.u16_at(offset + 2)?).contains(&port))
     }
 }
@@ -133,14 +133,14 @@ fn evaluate_port_ranges(
     const INVERT_SOURCE: u8 = 1;
     const INVERT_DESTINATION: u8 = 2;
 
-    let has_source = info.range_contains(SOURCE_PORTS_OFFSET, flow.source_port())?;
+    let has_source = info.port_range_at_offset_contains(SOURCE_PORTS_OFFSET, flow.source_port())?;
     let inverts_source = invert_flags & INVERT_SOURCE != 0;
     if has_source == inverts_source {
         return Some(false);
     }
 
     let has_destination =
-        info.range_contains(DESTINATION_PORTS_OFFSET, flow.destination_port()?)?;
+        info.port_range_at_offset_contains(DESTINATION_PORTS_OFFSET, flow.destination_port()?)?;
     let inverts_destination = invert_flags & INVERT_DESTINATION != 0;
     Some(has_destination != inverts_destination)
 }
@@ -176,7 +176,7 @@ fn multiport_lists_port(info: MatchInfo<'_>, port: u16) -> Option<bool> {
         let offset = PORTS_OFFSET + 2 * index;
         let starts_range = info.u8_at(RANGE_FLAGS_OFFSET + index)? != 0;
         if starts_range {
-            info.range_contains(offset, port)
+            info.port_range_at_offset_contains(offset, port)
         } else {
             Some(info.u16_at(offset)? == port)
         }

@@ -30,7 +30,7 @@ enum ElementChange {
     Delete,
 }
 
-fn non_nat_chain_type(hook: NfHook, priority: i32) -> &'static str {
+fn choose_route_or_filter_chain_type(hook: NfHook, priority: i32) -> &'static str {
     // Use type `route`, so that a packet whose mark changes here is rerouted, as in the iptables
     // mangle table.
     if hook == NfHook::Output && priority == libc::NF_IP_PRI_MANGLE { "route" } else { "filter" }
@@ -68,7 +68,7 @@ impl<'a> TableBatch<'a> {
 
     /// Creates the table, with `owner` as its comment. If `owner` is `None`, the table belongs to
     /// the socket that creates it.
-    pub(super) fn add_table(&mut self, owner: Option<&str>) {
+    pub(super) fn queue_table_creation(&mut self, owner: Option<&str>) {
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         self.push_request(NFT_MSG_NEWTABLE, flags, |body| match owner {
             Some(owner) => body.put(NFTA_TABLE_USERDATA, &encode_userdata_comment(owner)),
@@ -83,24 +83,28 @@ impl<'a> TableBatch<'a> {
         self.push_request(NFT_MSG_DELTABLE, 0, |_| {});
     }
 
-    pub(super) fn add_sets<'s>(&mut self, sets: impl IntoIterator<Item = &'s NftSet>) {
+    pub(super) fn queue_set_creations<'s>(&mut self, sets: impl IntoIterator<Item = &'s NftSet>) {
         for (id, set) in (1..).zip(sets) {
             self.push_request(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.encode(id, body));
         }
     }
 
-    pub(super) fn flush_set(&mut self, set: &str) {
+    pub(super) fn queue_set_flush(&mut self, set: &str) {
         // Without an element list, this message deletes all elements.
         self.push_request(NFT_MSG_DELSETELEM, 0, |body| {
             body.put_str(NFTA_SET_NAME, set);
         });
     }
 
-    pub(super) fn add_elements(&mut self, elements: &[SetElement], timeout: Option<Duration>) {
+    pub(super) fn queue_set_element_additions(
+        &mut self,
+        elements: &[SetElement],
+        timeout: Option<Duration>,
+    ) {
         self.push_element_requests(ElementChange::Add, elements, timeout);
     }
 
-    pub(super) fn delete_elements(&mut self, elements: &[SetElement]) {
+    pub(super) fn queue_set_element_deletions(&mut self, elements: &[SetElement]) {
         self.push_element_requests(ElementChange::Delete, elements, None);
     }
 
@@ -133,7 +137,7 @@ impl<'a> TableBatch<'a> {
 
     /// Creates an empty chain, with the hook of `template` if it has one. If `port` names an
     /// interface, the hook is bound to that interface, and the chain's policy is drop.
-    pub(super) fn add_chain(
+    pub(super) fn queue_chain_creation(
         &mut self,
         name: &str,
         template: Option<&NftChain>,
@@ -147,7 +151,11 @@ impl<'a> TableBatch<'a> {
             };
 
             let is_nat = template.is_some_and(|chain| chain.is_nat);
-            let kind = if is_nat { "nat" } else { non_nat_chain_type(hook_point, priority) };
+            let kind = if is_nat {
+                "nat"
+            } else {
+                choose_route_or_filter_chain_type(hook_point, priority)
+            };
             let hook_number = kernel_hook_number(family, hook_point);
 
             body.put_str(NFTA_CHAIN_TYPE, kind);
@@ -164,14 +172,14 @@ impl<'a> TableBatch<'a> {
         });
     }
 
-    pub(super) fn flush_chain(&mut self, chain: &str) {
+    pub(super) fn queue_chain_flush(&mut self, chain: &str) {
         // Without a rule handle, this message deletes all of the chain's rules.
         self.push_request(NFT_MSG_DELRULE, 0, |body| {
             body.put_str(NFTA_RULE_CHAIN, chain);
         });
     }
 
-    pub(super) fn delete_chain(&mut self, chain: &str) {
+    pub(super) fn queue_chain_deletion(&mut self, chain: &str) {
         self.push_request(NFT_MSG_DELCHAIN, 0, |body| {
             body.put_str(NFTA_CHAIN_NAME, chain);
         });

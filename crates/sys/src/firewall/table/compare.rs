@@ -58,12 +58,17 @@ impl NftTableSnapshot {
         // either.
         desired_chains().count() == self.chains.len()
             && desired_chains()
-                .all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules))
+                .all(|chain| self.chain_has_exactly_these_rules(desired, chain.name, &chain.rules))
     }
 
     /// Returns whether the kernel's chain `name` has exactly `rules`, in order. `table` is needed
     /// to compute the digests in the rules' comments.
-    fn has_chain_with_rules(&self, table: &NftTable, name: &str, rules: &[NftRule]) -> bool {
+    fn chain_has_exactly_these_rules(
+        &self,
+        table: &NftTable,
+        name: &str,
+        rules: &[NftRule],
+    ) -> bool {
         let comments = self.chains.get(name);
         comments.is_some_and(|comments| *comments == table.rule_comments_with_digest(name, rules))
     }
@@ -101,7 +106,7 @@ pub struct NftTablePatch {
     pub element_changes: SetElementChanges,
     /// The *generation*: the conntrack mark that the table gives to allowed connections after this
     /// patch, so that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). It
-    /// is 0 until `with_next_generation` sets it.
+    /// is 0 until `with_new_connmark_to_refilter_flows` sets it.
     pub(super) generation: u32,
 }
 
@@ -110,13 +115,13 @@ type NftChainContents = (String, Vec<NftRule>);
 impl NftTablePatch {
     /// Builds a patch that creates or replaces a small table. `table` must contain all of its rules
     /// and set elements.
-    pub(super) fn from_whole_table(mut table: NftTable) -> Self {
+    pub(super) fn patch_recreating_whole_table(mut table: NftTable) -> Self {
         let chains = table.chains.iter_mut();
         let written =
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         let elements = take(&mut table.elements);
 
-        let mut patch = Self::new_replacement(table, DesiredTableContents::default());
+        let mut patch = Self::new_patch_recreating_table(table, DesiredTableContents::default());
         patch.written = written;
         patch.element_changes.added.extend(elements);
         patch
@@ -124,7 +129,7 @@ impl NftTablePatch {
 
     /// Builds a patch that creates or replaces a large table. `layout` has its sets and base
     /// chains, and `desired` has its other chains and its set elements.
-    pub fn new_replacement(layout: NftTable, desired: DesiredTableContents) -> Self {
+    pub fn new_patch_recreating_table(layout: NftTable, desired: DesiredTableContents) -> Self {
         Self {
             recreates_table: true,
             // A recreated table starts empty, so comparing with an empty snapshot lists everything
@@ -204,7 +209,7 @@ fn diff_chains(
     let mut written = Vec::new();
     let mut flushed = deleted.clone();
     for (name, rules) in desired {
-        if snapshot.has_chain_with_rules(layout, &name, &rules) {
+        if snapshot.chain_has_exactly_these_rules(layout, &name, &rules) {
             continue;
         }
         if snapshot.chains.contains_key(&name) {
@@ -252,7 +257,7 @@ mod tests {
     }
 
     fn sample_table(term: NftExpr, elements: &[(u16, &str)]) -> NftTable {
-        let chain = NftChain::new_base("only", NfHook::Forward, 10, vec![vec![term]]);
+        let chain = NftChain::new_filter_base_chain("only", NfHook::Forward, 10, vec![vec![term]]);
         NftTable {
             sets: vec![NftSet::new("links", &[NftDataType::Port], &[NftDataType::Link])],
             elements: port_to_link_elements(elements).into_iter().collect(),

@@ -25,7 +25,7 @@ const ALLOWED_FLAG: u32 = 1 << 27;
 /// The lower bits of that mark, which hold the table's generation.
 const GENERATION_MASK: u32 = ALLOWED_FLAG - 1;
 
-/// Stands for the current mark in desired rules, until `expr_with_generation_mark` replaces it.
+/// Stands for the current mark in desired rules, until `substitute_allowed_connmark_in_expr` replaces it.
 const MARK_PLACEHOLDER: u32 = ALLOWED_FLAG;
 
 /// The connection mark bits that are used for other purposes. A connection with any of these bits
@@ -80,14 +80,14 @@ impl NftTablePatch {
     /// Returns a copy of this patch that also changes the mark for allowed connections, so that all
     /// connections are filtered again. Returns `None` if the table does not let marked connections
     /// skip its rules, or if the patch forbids nothing.
-    pub(super) fn with_next_generation(
+    pub(super) fn with_new_connmark_to_refilter_flows(
         &self,
         nf: &mut NfnetlinkSocket,
     ) -> KernelResult<Option<Self>> {
         if !self.may_deny_allowed_flows() {
             return Ok(None);
         }
-        let Some(base_chain) = self.table.find_marking_chain() else {
+        let Some(base_chain) = self.table.find_first_chain_with_rules() else {
             return Ok(None);
         };
 
@@ -115,7 +115,7 @@ impl NftTablePatch {
 
     /// Returns `term`, with any placeholder for the mark of allowed connections replaced by this
     /// patch's actual mark.
-    pub(super) fn expr_with_generation_mark(&self, term: &NftExpr) -> NftExpr {
+    pub(super) fn substitute_allowed_connmark_in_expr(&self, term: &NftExpr) -> NftExpr {
         match term {
             NftExpr::Connection(HasMark(MARK_PLACEHOLDER)) => {
                 NftExpr::Connection(HasMark(self.generation))
@@ -131,7 +131,7 @@ impl NftTablePatch {
 impl NftTable {
     /// Returns the first chain that has rules. In a patched table's layout, that is the base chain
     /// with the rules of `build_skip_if_allowed_nft_rules`.
-    fn find_marking_chain(&self) -> Option<&NftChain> {
+    fn find_first_chain_with_rules(&self) -> Option<&NftChain> {
         self.chains.iter().find(|chain| !chain.rules.is_empty())
     }
 

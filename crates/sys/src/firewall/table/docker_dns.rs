@@ -161,9 +161,9 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
     if !has_docker_chain {
         let [udp_port, tcp_port] = ports;
         changes.push(build_add_table_request(NFPROTO_IPV4, "nat"));
-        changes.extend(build_chain_requests(server));
-        changes.extend(build_rule_requests(server, L4Protocol::Udp, udp_port));
-        changes.extend(build_rule_requests(server, L4Protocol::Tcp, tcp_port));
+        changes.extend(build_docker_dns_chain_requests(server));
+        changes.extend(build_dns_dnat_and_snat_requests(server, L4Protocol::Udp, udp_port));
+        changes.extend(build_dns_dnat_and_snat_requests(server, L4Protocol::Tcp, tcp_port));
     }
 
     let any_generation = 0;
@@ -173,28 +173,38 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
 }
 
 /// Builds the requests for Docker's DNS chains, and for the base chains that jump to them.
-fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
+fn build_docker_dns_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
     let mut batch = TableBatch::new(NftFamily::Ip, "nat");
-    for (docker_chain, (base_chain, hook, priority)) in
+    for (docker_chain, (build_hooked_base_chain, hook, priority)) in
         DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS)
     {
-        let template =
-            NftChain { is_nat: true, ..NftChain::new_base(base_chain, hook, priority, Vec::new()) };
+        let template = NftChain {
+            is_nat: true,
+            ..NftChain::new_filter_base_chain(build_hooked_base_chain, hook, priority, Vec::new())
+        };
         let no_hook = None;
         let no_device = None;
-        batch.add_chain(docker_chain, no_hook, no_device);
-        batch.add_chain(base_chain, Some(&template), no_device);
+        batch.queue_chain_creation(docker_chain, no_hook, no_device);
+        batch.queue_chain_creation(build_hooked_base_chain, Some(&template), no_device);
 
-        let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
+        let offset = PacketSide::Destination.address_offset_in_ip_header(IpFamily::V4);
         let to_server = NftExpr::Header(offset, server.octets().into());
-        batch.add_rule(base_chain, &[to_server, NftExpr::Count, NftExpr::Jump(docker_chain)], None);
+        batch.add_rule(
+            build_hooked_base_chain,
+            &[to_server, NftExpr::Count, NftExpr::Jump(docker_chain)],
+            None,
+        );
     }
     batch.requests
 }
 
 /// Builds the requests for one protocol's two rules: queries to port 53 go to the server's `port`,
 /// and packets from that port appear to come from port 53.
-fn build_rule_requests(server: Ipv4Addr, transport: L4Protocol, port: u16) -> [NetlinkRequest; 2] {
+fn build_dns_dnat_and_snat_requests(
+    server: Ipv4Addr,
+    transport: L4Protocol,
+    port: u16,
+) -> [NetlinkRequest; 2] {
     let address = std::net::IpAddr::from(server).into();
     // Each rule matches the server's address and a port, both on the given `side` of the packet.
     let build_rule = |chain: &str, side: PacketSide, matched_port: u16, target: XtTarget| {

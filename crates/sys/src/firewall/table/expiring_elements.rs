@@ -32,13 +32,13 @@ fn parse_time_to_expiry(element: AttributeReader<'_>) -> Option<Duration> {
 
 /// Deletes `element` after adding it, because it may expire at any moment and the kernel refuses to
 /// delete a missing element.
-fn delete_even_if_expired(
+fn queue_add_then_delete_of_element(
     batch: &mut TableBatch<'_>,
     element: &SetElement,
     timeout: Option<Duration>,
 ) {
-    batch.add_elements(from_ref(element), timeout);
-    batch.delete_elements(from_ref(element));
+    batch.queue_set_element_additions(from_ref(element), timeout);
+    batch.queue_set_element_deletions(from_ref(element));
 }
 
 impl OpenNftTable {
@@ -70,7 +70,7 @@ impl OpenNftTable {
     /// Returns whether `element` would outlast a renewal for `lifetime`, which
     /// [`Self::renew_and_delete_elements`] extends by `TIMEOUT_MARGIN`. A missing element gives
     /// `false`.
-    pub fn expires_later_than(
+    pub fn would_element_outlast_renewal(
         &mut self,
         element: &SetElement,
         lifetime: Duration,
@@ -100,10 +100,10 @@ impl OpenNftTable {
                 if should_renew && remaining >= lifetime {
                     continue;
                 }
-                delete_even_if_expired(&mut batch, element, timeout);
+                queue_add_then_delete_of_element(&mut batch, element, timeout);
             }
             if should_renew {
-                batch.add_elements(from_ref(element), timeout);
+                batch.queue_set_element_additions(from_ref(element), timeout);
             }
         }
 

@@ -119,13 +119,13 @@ pub struct NftChain {
 impl NftChain {
     /// Creates a regular chain, which is reached by a jump. Its rules have no descriptions, as in a
     /// [`SocketOwnedTable`].
-    pub fn new_regular(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
+    pub fn new_chain_without_hook(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
         Self { name, hook: None, is_nat: false, rules: rules_without_descriptions(rules) }
     }
 
     /// Creates a base chain of type `filter`. Its rules have no descriptions, as in a
     /// [`SocketOwnedTable`].
-    pub fn new_base(
+    pub fn new_filter_base_chain(
         name: &'static str,
         hook: NfHook,
         priority: i32,
@@ -140,7 +140,7 @@ impl NftChain {
     }
 
     /// Encodes the chain's type, hook and priority as input for a rule's digest.
-    fn hook_digest_bytes(&self) -> Vec<u8> {
+    fn encode_hook_as_rule_digest_input(&self) -> Vec<u8> {
         let mut bytes = vec![u8::from(self.is_nat)];
         if let Some((hook, priority)) = self.hook {
             bytes.push(hook as u8);
@@ -198,7 +198,7 @@ impl NftTable {
     /// chain's hook, because the hook is never read back from the kernel.
     fn rule_comments_with_digest(&self, chain_name: &str, rules: &[NftRule]) -> Vec<String> {
         let hook_bytes = match self.find_chain(chain_name) {
-            Some(chain) if !self.is_patched => chain.hook_digest_bytes(),
+            Some(chain) if !self.is_patched => chain.encode_hook_as_rule_digest_input(),
             _ => Vec::new(),
         };
         rules.iter().map(|rule| format_comment_with_digest(rule, &hook_bytes)).collect()

@@ -110,16 +110,16 @@ impl PortIngressTable<'_> {
         if self.is_present() {
             batch.delete_table();
         }
-        batch.add_table(Some(self.port_name()));
+        batch.queue_table_creation(Some(self.port_name()));
 
         for chain in chains {
-            batch.add_chain(chain.name, Some(chain), Some(self.port_name()));
+            batch.queue_chain_creation(chain.name, Some(chain), Some(self.port_name()));
             for (rule, comment) in chain.rules.iter().zip(rule_comments_with_digest(chain)) {
                 batch.add_rule(chain.name, &rule.terms, Some(&comment));
             }
         }
 
-        batch.commit(&mut NfnetlinkSocket::open_with(AgentRecheck::Skip)?)
+        batch.commit(&mut NfnetlinkSocket::open_with_agent_recheck_mode(AgentRecheck::Skip)?)
     }
 
     /// Deletes the table if its port no longer exists.
@@ -145,7 +145,8 @@ impl PortIngressTable<'_> {
         batch.push_request(NFT_MSG_DELTABLE, 0, |body| {
             body.put(NFTA_TABLE_HANDLE, &handle);
         });
-        match batch.commit(&mut NfnetlinkSocket::open_with(AgentRecheck::Skip)?) {
+        match batch.commit(&mut NfnetlinkSocket::open_with_agent_recheck_mode(AgentRecheck::Skip)?)
+        {
             // Another process has deleted or replaced the table since its handle was read.
             Err(error) if error.errno == libc::ENOENT => Ok(()),
             result => result,

@@ -110,8 +110,8 @@ impl OpenNftTable {
         name: &'static str,
         recheck: AgentRecheck,
     ) -> KernelResult<Option<Self>> {
-        let result = NfnetlinkSocket::open_with(recheck)
-            .and_then(|nf| Self::open_on_socket(nf, family, name));
+        let result = NfnetlinkSocket::open_with_agent_recheck_mode(recheck)
+            .and_then(|nf| Self::open_table_using_socket(nf, family, name));
         match result {
             Err(error) if is_nftables_unsupported(&error) => Ok(None),
             result => result,
@@ -119,7 +119,7 @@ impl OpenNftTable {
     }
 
     /// Reads the table's own attributes through `nf`. Returns `None` if the table is missing.
-    fn open_on_socket(
+    fn open_table_using_socket(
         mut nf: NfnetlinkSocket,
         family: NftFamily,
         name: &'static str,
@@ -179,7 +179,10 @@ impl OpenNftTable {
     }
 
     /// Reads the comments of a chain's rules. Returns `None` if the chain does not exist.
-    pub fn read_rule_comments(&mut self, chain: &str) -> KernelResult<Option<Vec<String>>> {
+    pub fn read_rule_comments_if_chain_exists(
+        &mut self,
+        chain: &str,
+    ) -> KernelResult<Option<Vec<String>>> {
         let comments = self.list_rule_comments(chain)?;
         // The kernel lists no rules both for an empty chain and for a missing one, so a second
         // query tells them apart.
@@ -187,7 +190,7 @@ impl OpenNftTable {
         Ok(exists.then_some(comments))
     }
 
-    /// Lists the comments of a chain's rules. Unlike `read_rule_comments`, this treats a missing
+    /// Lists the comments of a chain's rules. Unlike `read_rule_comments_if_chain_exists`, this treats a missing
     /// chain as empty.
     fn list_rule_comments(&mut self, chain: &str) -> KernelResult<Vec<String>> {
         self.reader().list_rules(chain, &|rule| Some(parse_rule_comment(rule)))
@@ -253,14 +256,14 @@ impl KernelChain {
         let name = chain.find_str(NFTA_CHAIN_NAME)?;
         Some(Self {
             name: name.to_owned(),
-            has_expected_hook: has_hook_of_layout(chain, name, layout),
+            has_expected_hook: chain_hook_matches_expected(chain, name, layout),
         })
     }
 }
 
 /// Returns whether the kernel's chain has the hook and priority that `layout` specifies, with the
 /// policy accept. A regular chain must have no hook.
-fn has_hook_of_layout(chain: AttributeReader<'_>, name: &str, layout: &NftTable) -> bool {
+fn chain_hook_matches_expected(chain: AttributeReader<'_>, name: &str, layout: &NftTable) -> bool {
     let actual = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
         let hook_number = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
         let priority = hook.find_be32(NFTA_HOOK_PRIORITY)?.cast_signed();

@@ -40,15 +40,15 @@ impl SocketOwnedTable {
     /// The caller keeps the table alive by holding that socket, and changes it with `from_socket`.
     pub fn create(purpose: &str, sets: &[NftSet], chains: &[NftChain]) -> KernelResult<OwnedFd> {
         let netlink = NetlinkSocket::open_protocol(libc::NETLINK_NETFILTER)?;
-        let mut nf = NfnetlinkSocket::for_table_owner(netlink);
+        let mut nf = NfnetlinkSocket::wrap_table_owning_socket(netlink);
         let name = table_name(purpose);
 
         let mut batch = TableBatch::new(NftFamily::Inet, &name);
         // A table without an owner comment belongs to the socket.
-        batch.add_table(None);
-        batch.add_sets(sets);
+        batch.queue_table_creation(None);
+        batch.queue_set_creations(sets);
         for chain in chains {
-            batch.add_chain(chain.name, Some(chain), None);
+            batch.queue_chain_creation(chain.name, Some(chain), None);
             for rule in &chain.rules {
                 batch.add_rule(chain.name, &rule.terms, None);
             }
@@ -61,7 +61,7 @@ impl SocketOwnedTable {
     pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
         let name = table_name(purpose);
         NetlinkSocket::from_fd(socket)
-            .map(|netlink| Self { nf: NfnetlinkSocket::for_table_owner(netlink), name })
+            .map(|netlink| Self { nf: NfnetlinkSocket::wrap_table_owning_socket(netlink), name })
     }
 
     /// Replaces the elements of these sets in one batch.
@@ -72,9 +72,9 @@ impl SocketOwnedTable {
     ) -> KernelResult<()> {
         let mut batch = TableBatch::new(NftFamily::Inet, &self.name);
         for set in sets {
-            batch.flush_set(&set.name);
+            batch.queue_set_flush(&set.name);
         }
-        batch.add_elements(elements, None);
+        batch.queue_set_element_additions(elements, None);
         batch.commit(&mut self.nf)
     }
 }

@@ -28,7 +28,7 @@ impl NftTablePatch {
     /// comment, so that it still compares as equal. A table must therefore not rely on such a rule
     /// to block packets.
     pub fn apply(&self) -> KernelResult<()> {
-        let Err(error) = self.apply_without_features(OMIT_NOTHING) else {
+        let Err(error) = self.commit_patch_omitting_features(OMIT_NOTHING) else {
             return Ok(());
         };
 
@@ -44,7 +44,7 @@ impl NftTablePatch {
         let mut used_features = OptionalFeature::ALL.to_vec();
         used_features.retain(|feature| self.uses_feature(*feature));
         for omitted_features in non_empty_subsets(&used_features) {
-            if self.apply_without_features(&omitted_features).is_ok() {
+            if self.commit_patch_omitting_features(&omitted_features).is_ok() {
                 return Ok(());
             }
         }
@@ -52,19 +52,22 @@ impl NftTablePatch {
     }
 
     fn uses_feature(&self, feature: OptionalFeature) -> bool {
-        self.rules_to_write().any(|rule| feature.is_needed_by(rule))
+        self.rules_to_write().any(|rule| feature.is_feature_used_by_rule(rule))
     }
 
     fn rules_to_write(&self) -> impl Iterator<Item = &NftRule> {
         self.written.iter().flat_map(|(_, rules)| rules)
     }
 
-    fn apply_without_features(&self, omitted_features: &[OptionalFeature]) -> KernelResult<()> {
+    fn commit_patch_omitting_features(
+        &self,
+        omitted_features: &[OptionalFeature],
+    ) -> KernelResult<()> {
         let recheck = if self.recreates_table { AgentRecheck::Trigger } else { AgentRecheck::Skip };
-        let mut nf = NfnetlinkSocket::open_with(recheck)?;
+        let mut nf = NfnetlinkSocket::open_with_agent_recheck_mode(recheck)?;
         // A patch that may forbid traffic is extended, so that allowed connections are filtered
         // again (see `connmark_cache`).
-        let extended_patch = self.with_next_generation(&mut nf)?;
+        let extended_patch = self.with_new_connmark_to_refilter_flows(&mut nf)?;
         let patch = extended_patch.as_ref().unwrap_or(self);
         // An empty patch has nothing to send, unless it is to create a table without rules or
         // elements.
@@ -91,31 +94,31 @@ impl NftTablePatch {
             if reader.get_table(&|_| Some(()))?.is_some() {
                 batch.delete_table();
             }
-            batch.add_table(Some(&table.owner));
-            self.add_helpers_and_sets(&mut batch, omitted_features);
+            batch.queue_table_creation(Some(&table.owner));
+            self.queue_ct_helpers_and_sets(&mut batch, omitted_features);
         }
 
         for name in &self.flushed {
-            batch.flush_chain(name);
+            batch.queue_chain_flush(name);
         }
         for name in &self.refilled {
-            batch.flush_set(name);
+            batch.queue_set_flush(name);
         }
-        batch.delete_elements(&self.element_changes.removed);
+        batch.queue_set_element_deletions(&self.element_changes.removed);
 
-        self.add_chains_and_rules(&mut batch, omitted_features);
+        self.queue_new_chains_and_rules(&mut batch, omitted_features);
 
         // An element's verdict may refer to a chain, so add elements after creating chains, and
         // before deleting chains. The elements get no timeout (`None`).
-        batch.add_elements(&self.element_changes.added, None);
+        batch.queue_set_element_additions(&self.element_changes.added, None);
         for name in &self.deleted {
-            batch.delete_chain(name);
+            batch.queue_chain_deletion(name);
         }
 
         batch.commit(&mut nf)
     }
 
-    fn add_helpers_and_sets(
+    fn queue_ct_helpers_and_sets(
         &self,
         batch: &mut TableBatch<'_>,
         omitted_features: &[OptionalFeature],
@@ -123,7 +126,7 @@ impl NftTablePatch {
         // Skip the rules that are replaced by a counter, because a counter needs no helper or set.
         let terms: Vec<&NftExpr> = self
             .rules_to_write()
-            .filter(|rule| !needs_any_feature(rule, omitted_features))
+            .filter(|rule| !rule_uses_any_of_features(rule, omitted_features))
             .flat_map(|rule| &rule.terms)
             .collect();
 
@@ -141,11 +144,13 @@ impl NftTablePatch {
                 .iter()
                 .any(|term| matches!(term, NftExpr::OverConnLimit(name, ..) if *name == set.name))
         };
-        batch.add_sets(self.table.sets.iter().filter(|set| !set.is_dynamic || is_filled(set)));
+        batch.queue_set_creations(
+            self.table.sets.iter().filter(|set| !set.is_dynamic || is_filled(set)),
+        );
     }
 
     /// Creates all new chains first, because a rule may jump to any of them, and then adds the rules.
-    fn add_chains_and_rules(
+    fn queue_new_chains_and_rules(
         &self,
         batch: &mut TableBatch<'_>,
         omitted_features: &[OptionalFeature],
@@ -154,7 +159,7 @@ impl NftTablePatch {
             if !self.flushed.contains(name) {
                 // A chain that `self.table` defines gets its hook from there. `None` binds it to no
                 // device.
-                batch.add_chain(name, self.table.find_chain(name), None);
+                batch.queue_chain_creation(name, self.table.find_chain(name), None);
             }
         }
 
@@ -163,10 +168,13 @@ impl NftTablePatch {
             for (rule, comment) in rules.iter().zip(comments) {
                 // A stand-in counter keeps the real rule's comment, so that later comparisons find
                 // no difference.
-                let terms = if needs_any_feature(rule, omitted_features) {
+                let terms = if rule_uses_any_of_features(rule, omitted_features) {
                     vec![NftExpr::Count]
                 } else {
-                    rule.terms.iter().map(|term| self.expr_with_generation_mark(term)).collect()
+                    rule.terms
+                        .iter()
+                        .map(|term| self.substitute_allowed_connmark_in_expr(term))
+                        .collect()
                 };
                 batch.add_rule(name, &terms, Some(&comment));
             }
@@ -189,10 +197,10 @@ enum OptionalFeature {
 impl OptionalFeature {
     const ALL: [Self; 4] = [Self::Limits, Self::HeaderRewrite, Self::ConntrackHelper, Self::Reject];
 
-    fn is_needed_by(self, rule: &NftRule) -> bool {
+    fn is_feature_used_by_rule(self, rule: &NftRule) -> bool {
         rule.terms.iter().any(|term| match self {
             Self::Limits => term.is_rate_or_conn_limit(),
-            Self::HeaderRewrite => term.is_header_rewrite(),
+            Self::HeaderRewrite => term.is_optional_header_rewrite(),
             Self::ConntrackHelper => term.conntrack_helper().is_some(),
             Self::Reject => term.is_reject(),
         })
@@ -207,8 +215,8 @@ fn errno_may_mean_missing_feature(errno: i32, has_rewrites: bool) -> bool {
     matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || (errno == libc::EPERM && has_rewrites)
 }
 
-fn needs_any_feature(rule: &NftRule, features: &[OptionalFeature]) -> bool {
-    features.iter().any(|feature| feature.is_needed_by(rule))
+fn rule_uses_any_of_features(rule: &NftRule, features: &[OptionalFeature]) -> bool {
+    features.iter().any(|feature| feature.is_feature_used_by_rule(rule))
 }
 
 /// Returns the non-empty subsets of `features` in the order `a`, `b`, `ab`, `c`, `ac` and so on.
@@ -229,21 +237,22 @@ impl NftTable {
     /// Creates or replaces the table. Rules that need a missing kernel feature are handled as in
     /// [`NftTablePatch::apply`].
     pub fn create_or_replace(&self) -> KernelResult<()> {
-        NftTablePatch::from_whole_table(self.clone()).apply()
+        NftTablePatch::patch_recreating_whole_table(self.clone()).apply()
     }
 
     /// Creates or replaces the table, and fails if the kernel lacks a feature that any rule needs.
     pub(in crate::firewall) fn write_requiring_all_features(self) -> KernelResult<()> {
-        NftTablePatch::from_whole_table(self).apply_without_features(OMIT_NOTHING)
+        NftTablePatch::patch_recreating_whole_table(self)
+            .commit_patch_omitting_features(OMIT_NOTHING)
     }
 
     /// Deletes a table of the family `inet`. Returns whether it existed.
     pub fn delete(name: &'static str) -> KernelResult<bool> {
-        Self::delete_in_family(NftFamily::Inet, name)
+        Self::delete_table_of_family(NftFamily::Inet, name)
     }
 
     /// Deletes a table of any family. Returns whether the table existed.
-    pub fn delete_in_family(family: NftFamily, name: &'static str) -> KernelResult<bool> {
+    pub fn delete_table_of_family(family: NftFamily, name: &'static str) -> KernelResult<bool> {
         let Some(mut table) = OpenNftTable::open_in_family(family, name, AgentRecheck::Trigger)?
         else {
             return Ok(false);
@@ -261,10 +270,10 @@ impl SetElementChanges {
     /// the change.
     pub fn apply(&self, table: &str, ignored_by_agent: bool) -> KernelResult<()> {
         let recheck = if ignored_by_agent { AgentRecheck::Skip } else { AgentRecheck::Trigger };
-        self.apply_in_family(NftFamily::Inet, table, recheck)
+        self.commit_set_element_changes(NftFamily::Inet, table, recheck)
     }
 
-    pub fn apply_in_family(
+    pub fn commit_set_element_changes(
         &self,
         family: NftFamily,
         table: &str,
@@ -275,9 +284,9 @@ impl SetElementChanges {
         }
 
         let mut batch = TableBatch::new(family, table);
-        batch.delete_elements(&self.removed);
-        batch.add_elements(&self.added, None);
-        batch.commit(&mut NfnetlinkSocket::open_with(recheck)?)
+        batch.queue_set_element_deletions(&self.removed);
+        batch.queue_set_element_additions(&self.added, None);
+        batch.commit(&mut NfnetlinkSocket::open_with_agent_recheck_mode(recheck)?)
     }
 }
 
@@ -291,10 +300,10 @@ impl NftFamily {
     /// error that does not indicate missing support, such as EPERM, gives `true`.
     pub fn supports_exprs(self, terms: &[NftExpr]) -> bool {
         // Describe a throwaway table. The kernel validates it in a dry run, and does not create it.
-        let chain = NftChain::new_base("trial", NfHook::Output, 0, Vec::new());
+        let chain = NftChain::new_filter_base_chain("trial", NfHook::Output, 0, Vec::new());
         let mut batch = TableBatch::new(self, "netpipe-trial");
-        batch.add_table(Some(""));
-        batch.add_chain(chain.name, Some(&chain), None);
+        batch.queue_table_creation(Some(""));
+        batch.queue_chain_creation(chain.name, Some(&chain), None);
         if !terms.is_empty() {
             batch.add_rule(chain.name, terms, None);
         }

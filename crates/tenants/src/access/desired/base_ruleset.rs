@@ -7,9 +7,9 @@
 use ipnetwork::IpNetwork;
 
 use super::deny_log::{
-    build_log_only_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
+    build_deny_logging_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
 };
-use super::lan::{HostLanAddresses, host_address_set, lan_subnets_nft_set};
+use super::lan::{HostLanAddresses, host_address_nft_set_definition, lan_subnets_nft_set};
 use super::list_chains::{access_lists_to_nft_rules, backend_hairpin_set};
 use super::member_names::{ip_to_owner_and_names_nft_map, name_hash_and_ip_pairs_set};
 use super::resolved_ips::resolved_ips_set;
@@ -18,7 +18,9 @@ use super::{
     icmp_protocol_number, match_initial_syn, simultaneous_open,
 };
 use crate::managed_network::ManagedNetworks;
-use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_ifname, match_not_ifname, rule};
+use crate::nft::{
+    FILTER_PRIORITY, build_hooked_base_chain, build_table, match_ifname, match_not_ifname, rule,
+};
 use crate::ports::ingress;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
@@ -40,7 +42,7 @@ const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
 /// Returns the table's fixed part: the base chain, and the sets without their elements.
 pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
-    let base = base_chain(
+    let base = build_hooked_base_chain(
         FORWARD_CHAIN,
         NfHook::Forward,
         FORWARD_CHAIN_PRIORITY,
@@ -81,7 +83,8 @@ fn all_set_definitions() -> Vec<NftSet> {
 }
 
 pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
-    let sets_of_family = |family| [lan_subnets_nft_set(family), host_address_set(family)];
+    let sets_of_family =
+        |family| [lan_subnets_nft_set(family), host_address_nft_set_definition(family)];
     IpFamily::ALL.into_iter().flat_map(sets_of_family)
 }
 
@@ -90,7 +93,7 @@ pub fn base_chain_and_set_count() -> usize {
     [FORWARD_CHAIN, DISPATCH_CHAIN, OUTBOUND_CHAIN].len()
         + simultaneous_open::CHAIN_COUNT
         + build_unmatched_packet_chains().len()
-        + build_log_only_chains().len()
+        + build_deny_logging_chains().len()
         + all_set_definitions().len()
 }
 
@@ -113,7 +116,8 @@ pub fn build_base_ruleset(
     default_lists
         .extend(kept_defaults.iter().map(|&(direction, subnet)| DefaultList { direction, subnet }));
 
-    let subnets_with_inbound_list = subnets_with_list(&default_lists, AccessDirection::In);
+    let subnets_with_inbound_list =
+        subnets_with_default_access_list(&default_lists, AccessDirection::In);
     ruleset.chains.extend(simultaneous_open::build_reverse_check_chains(subnets_with_inbound_list));
     ruleset.chains.extend([
         (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
@@ -149,7 +153,7 @@ fn add_default_list_chains(
     defaults
 }
 
-fn subnets_with_list(
+fn subnets_with_default_access_list(
     defaults: &[DefaultList],
     direction: AccessDirection,
 ) -> impl Iterator<Item = IpNetwork> {
@@ -159,28 +163,28 @@ fn subnets_with_list(
 /// A container's own list takes precedence over its network's default.
 fn build_dispatch_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     let mut rules = build_rules_before_inbound_lists();
-    rules.extend(container_list_dispatch_rules(AccessDirection::In));
-    rules.extend(default_list_dispatch_rules(AccessDirection::In, defaults));
+    rules.extend(build_jumps_to_per_container_acls(AccessDirection::In));
+    rules.extend(build_jumps_to_network_default_acls(AccessDirection::In, defaults));
     rules
 }
 
 /// A container's own list takes precedence over its network's default, and a client that has no
 /// list is accepted.
 fn build_outbound_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
-    let mut rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
-    rules.extend(default_list_dispatch_rules(AccessDirection::Out, defaults));
+    let mut rules = Vec::from(build_jumps_to_per_container_acls(AccessDirection::Out));
+    rules.extend(build_jumps_to_network_default_acls(AccessDirection::Out, defaults));
     rules.push(rule!("no list" => NftExpr::Accept));
     rules
 }
 
-fn default_list_dispatch_rules(
+fn build_jumps_to_network_default_acls(
     direction: AccessDirection,
     defaults: &[DefaultList],
 ) -> Vec<NftRule> {
     let mut rules = Vec::new();
-    for subnet in subnets_with_list(defaults, direction) {
+    for subnet in subnets_with_default_access_list(defaults, direction) {
         // An inbound list is chosen by the server's address, and an outbound list by the client's.
-        let within = ConntrackExpr::Within(direction.filtered_connection_end(), subnet);
+        let within = ConntrackExpr::Within(direction.connection_side_protected_by_list(), subnet);
         let goto_list = goto_verdict(chain_name_for_ip_or_subnet(direction, subnet));
         rules.push(rule!("a network's list" => NftExpr::Connection(within), goto_list));
     }
@@ -195,44 +199,44 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
 
     // First settle the packets that no list should judge in the usual way: ICMP errors, untracked
     // packets, and simultaneous opens.
-    let mut rules = Vec::from(IpFamily::ALL.map(accept_icmp_errors));
-    rules.push(drop_untracked_packets());
-    rules.push(drop_simultaneous_tcp_open(link_to_other_hosts.as_str()));
+    let mut rules = Vec::from(IpFamily::ALL.map(build_accept_icmp_errors_rule));
+    rules.push(build_drop_untracked_rule());
+    rules.push(build_drop_simultaneous_syn_rule(link_to_other_hosts.as_str()));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
 
     // Skip the inbound lists if the server is outside the tenant, or on another host.
-    rules.extend(build_rules_for_servers_behind(
+    rules.extend(build_rules_for_servers_behind_link(
         "leaves the tenant",
         names::ROUTER_UPLINK_IFNAME,
         &goto_verdict(OUTBOUND_CHAIN.into()),
     ));
-    rules.extend(build_rules_for_servers_behind(
+    rules.extend(build_rules_for_servers_behind_link(
         "the server's host decides",
         link_to_other_hosts.as_str(),
         &NftExpr::Accept,
     ));
 
     // From here on, the server is behind this router.
-    rules.extend(mark_published_port_connections());
-    rules.extend(IpFamily::ALL.map(accept_backend_to_itself));
+    rules.extend(build_published_port_connmark_rules());
+    rules.extend(IpFamily::ALL.map(build_accept_backend_hairpin_rule));
     rules
 }
 
-fn accept_icmp_errors(family: IpFamily) -> NftRule {
+fn build_accept_icmp_errors_rule(family: IpFamily) -> NftRule {
     let related = NftExpr::Connection(ConntrackExpr::Related);
     let icmp = NftExpr::Protocol(icmp_protocol_number(family));
     rule!("errors" => related, icmp, NftExpr::Accept)
 }
 
 /// Untracked packets have no known client and server, so they would bypass every access list.
-fn drop_untracked_packets() -> NftRule {
+fn build_drop_untracked_rule() -> NftRule {
     let untracked = NftExpr::Connection(ConntrackExpr::Untracked);
     rule!("no connection" => untracked, NftExpr::Drop)
 }
 
 /// Builds the rule that drops a SYN from another host if conntrack classifies it as a reply. Each
 /// host then sees its own container as the client, so neither would apply an inbound list.
-fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
+fn build_drop_simultaneous_syn_rule(overlay_link: &str) -> NftRule {
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     let from_other_host = match_ifname(Source, overlay_link);
     let [tcp, syn] = match_initial_syn();
@@ -243,7 +247,7 @@ fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
 /// through a published port. Access list entries such as `lan` test that conntrack mark.
 ///
 /// Replies set the mark too, because the connection may be older than the table.
-fn mark_published_port_connections() -> [NftRule; 2] {
+fn build_published_port_connmark_rules() -> [NftRule; 2] {
     [Source, Destination].map(|side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
         let on_uplink = match_ifname(side, names::ROUTER_UPLINK_IFNAME);
@@ -254,7 +258,7 @@ fn mark_published_port_connections() -> [NftRule; 2] {
 
 /// Builds the rule that accepts a hairpin connection, which a service has balanced back to the
 /// backend that opened it.
-fn accept_backend_to_itself(family: IpFamily) -> NftRule {
+fn build_accept_backend_hairpin_rule(family: IpFamily) -> NftRule {
     let client_and_server = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
     let is_hairpin = NftExpr::In(backend_hairpin_set(family).name, client_and_server.into());
     rule!("a backend to itself" => is_hairpin, NftExpr::Accept)
@@ -262,7 +266,7 @@ fn accept_backend_to_itself(family: IpFamily) -> NftRule {
 
 /// Builds the rules that give `verdict` to the requests and the replies of each connection whose
 /// server is reached through `link`.
-fn build_rules_for_servers_behind(
+fn build_rules_for_servers_behind_link(
     comment: &'static str,
     link: &str,
     verdict: &NftExpr,
@@ -278,9 +282,9 @@ fn build_rules_for_servers_behind(
     [requests_leaving_by_link, replies_arriving_by_link]
 }
 
-fn container_list_dispatch_rules(direction: AccessDirection) -> [NftRule; 2] {
+fn build_jumps_to_per_container_acls(direction: AccessDirection) -> [NftRule; 2] {
     IpFamily::ALL.map(|family| {
-        let key = vec![SetKeyField::Peer(family, direction.filtered_connection_end())];
+        let key = vec![SetKeyField::Peer(family, direction.connection_side_protected_by_list())];
         rule!("a container's list" => NftExpr::VerdictMap(address_to_chain_map(direction, family).name, key))
     })
 }

@@ -11,7 +11,9 @@ use ipnetwork::IpNetwork;
 use super::lan::private_subnets;
 use super::list_chains::{build_packet_accept_rule, match_server_ports};
 use super::{goto_verdict, icmp_protocol_number};
-use crate::nft::{FILTER_PRIORITY, base_chain, match_ifname, regular_chain, rule};
+use crate::nft::{
+    FILTER_PRIORITY, build_hooked_base_chain, build_unhooked_chain, match_ifname, rule,
+};
 use netpipe_plan::router::names::build_ip_network;
 use netpipe_spec::access::{AccessEntryGrammar, AccessList, InboundSource, OutboundDestination};
 use netpipe_spec::{AccessLists, IfName, InboundList, OutboundList};
@@ -52,45 +54,56 @@ pub struct GuardedLink {
 
 /// Returns the table for a container with these links, or `None` if they deny nothing. `host_subnets`
 /// are the host's public subnets, which are not `internet`.
-pub fn build_guard_table(links: &[GuardedLink], host_subnets: &[IpNetwork]) -> Option<NftTable> {
-    let lists = combine_restrictions(links.iter().map(|link| &link.lists));
+pub fn build_in_container_filter_table(
+    links: &[GuardedLink],
+    host_subnets: &[IpNetwork],
+) -> Option<NftTable> {
+    let lists = intersect_inbound_and_outbound_lists(links.iter().map(|link| &link.lists));
     let mut chains = Vec::new();
     if !lists.is_empty() {
         let hook_chain = |name, hook, side| {
-            let rules = build_hook_rules(links, &lists, side);
-            base_chain(name, hook, FILTER_PRIORITY, rules)
+            let rules = build_input_or_output_chain_rules(links, &lists, side);
+            build_hooked_base_chain(name, hook, FILTER_PRIORITY, rules)
         };
         let outbound_rules = build_outbound_rules(lists.outbound.as_ref(), host_subnets);
         chains.extend([
             hook_chain("input", NfHook::Input, Source),
             hook_chain("output", NfHook::Output, Destination),
-            regular_chain(INBOUND_CHAIN, build_inbound_rules(lists.inbound.as_ref())),
-            regular_chain(OUTBOUND_CHAIN, outbound_rules),
+            build_unhooked_chain(INBOUND_CHAIN, build_inbound_rules(lists.inbound.as_ref())),
+            build_unhooked_chain(OUTBOUND_CHAIN, outbound_rules),
         ]);
     }
     if links.iter().any(|link| link.has_exit) {
-        let rules = build_exit_rules(links);
-        chains.push(base_chain(GUARD_EXIT_CHAIN, NfHook::Output, FILTER_PRIORITY, rules));
+        let rules = build_rules_forcing_egress_via_exit(links);
+        chains.push(build_hooked_base_chain(
+            GUARD_EXIT_CHAIN,
+            NfHook::Output,
+            FILTER_PRIORITY,
+            rules,
+        ));
     }
     (!chains.is_empty()).then(|| NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
 }
 
 /// Returns the table for a container whose `links` do not have the lists of its labels.
-pub fn build_label_guard_table(
+pub fn build_filter_table_from_label_acls(
     links: &[GuardedLink],
     labels: &AccessLists,
     host_subnets: &[IpNetwork],
 ) -> Option<NftTable> {
     let without_link =
         GuardedLink { lists: labels.clone(), own_lists: labels.clone(), ..GuardedLink::default() };
-    let mut table = build_guard_table(&[links, &[without_link]].concat(), host_subnets)?;
+    let mut table =
+        build_in_container_filter_table(&[links, &[without_link]].concat(), host_subnets)?;
     let mark = vec![rule!("kept until the container stops" => NftExpr::Drop)];
-    table.chains.push(regular_chain(LABELS_MARK_CHAIN, mark));
+    table.chains.push(build_unhooked_chain(LABELS_MARK_CHAIN, mark));
     Some(table)
 }
 
 /// Returns what all of the lists allow. A direction in which they deny nothing has no list.
-fn combine_restrictions<'l>(lists: impl Iterator<Item = &'l AccessLists> + Clone) -> AccessLists {
+fn intersect_inbound_and_outbound_lists<'l>(
+    lists: impl Iterator<Item = &'l AccessLists> + Clone,
+) -> AccessLists {
     AccessLists {
         inbound: intersect_lists(lists.clone().map(|lists| &lists.inbound))
             .filter(|list| !allows_all_clients(list)),
@@ -106,7 +119,8 @@ fn intersect_lists<'l, E: AccessEntryGrammar + 'l>(
     let mut intersection = None;
     for list in lists.flatten().filter(|list| !list.watch) {
         let narrowing = AccessList { only_narrows: true, ..list.clone() };
-        intersection = AccessList::effective_list(Some(&narrowing), intersection.as_ref());
+        intersection =
+            AccessList::override_or_intersect_access_lists(Some(&narrowing), intersection.as_ref());
     }
     intersection
 }
@@ -123,7 +137,7 @@ fn allows_all_destinations(list: &OutboundList) -> bool {
 
 /// Builds the rules of the input (`Source`) or output hook. `remote` is the packet's side that is
 /// not the container.
-fn build_hook_rules(
+fn build_input_or_output_chain_rules(
     links: &[GuardedLink],
     lists: &AccessLists,
     remote: PacketSide,
@@ -132,7 +146,7 @@ fn build_hook_rules(
     let is_inbound = || Connection(SentBy(remote));
     let is_outbound = || Connection(SentBy(local));
 
-    let own_lists = combine_restrictions(links.iter().map(|link| &link.own_lists));
+    let own_lists = intersect_inbound_and_outbound_lists(links.iter().map(|link| &link.own_lists));
 
     // The tenant's links come first, so that their packets usually pass only one rule.
     let mut rules = Vec::new();
@@ -164,7 +178,7 @@ fn build_hook_rules(
         }
     }
 
-    rules.extend(build_own_link_rules(remote));
+    rules.extend(build_accept_rules_for_lo_vpn_bridge(remote));
     for ifname in links.iter().filter_map(|link| link.dhcp_ifname.as_ref()) {
         for [client, server] in DHCP_PORTS {
             let on_link = match_ifname(remote, ifname.as_str());
@@ -188,7 +202,7 @@ fn build_hook_rules(
 }
 
 /// Tunnels and bridges are the container's own. A tunnel's outer packets meet the other rules.
-fn build_own_link_rules(remote: PacketSide) -> Vec<NftRule> {
+fn build_accept_rules_for_lo_vpn_bridge(remote: PacketSide) -> Vec<NftRule> {
     let mut rules =
         vec![rule!("loopback" => NftExpr::LinkType(remote, libc::ARPHRD_LOOPBACK), Accept)];
     for kind in [libc::ARPHRD_NONE, libc::ARPHRD_PPP, libc::ARPHRD_TUNNEL, libc::ARPHRD_TUNNEL6] {
@@ -203,7 +217,7 @@ fn build_own_link_rules(remote: PacketSide) -> Vec<NftRule> {
 }
 
 /// Builds the rules that keep connections to public addresses off the links without an exit.
-fn build_exit_rules(links: &[GuardedLink]) -> Vec<NftRule> {
+fn build_rules_forcing_egress_via_exit(links: &[GuardedLink]) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for link in links.iter().filter(|link| link.has_exit) {
         let on_link = link.index.map(|index| LinkIndex(Destination, index));
@@ -215,13 +229,13 @@ fn build_exit_rules(links: &[GuardedLink]) -> Vec<NftRule> {
             rules.push(rule!("takes the exit" => term, Accept));
         }
     }
-    rules.extend(build_own_link_rules(Destination));
+    rules.extend(build_accept_rules_for_lo_vpn_bridge(Destination));
     for subnet in links.iter().flat_map(|link| &link.tenant_subnets) {
         let subnet = build_ip_network(subnet.network(), subnet.prefix());
         rules.push(rule!("stays in the tenant" => NftExpr::Within(Destination, subnet), Accept));
     }
 
-    for is_public in destination_conditions(&OutboundDestination::Internet, &[]) {
+    for is_public in ct_matches_for_outbound_destination(&OutboundDestination::Internet, &[]) {
         let bypasses = [SentBy(Source)].into_iter().chain(is_public);
         let bypasses = Vec::from_iter(bypasses.map(Connection));
         let refusals = [vec![Protocol(L4Protocol::Tcp as u8), NftExpr::Reset], vec![NftExpr::Drop]];
@@ -275,7 +289,7 @@ fn build_outbound_rules(list: Option<&OutboundList>, host_subnets: &[IpNetwork])
     for entry in &list.entries {
         let ports = entry.ports.map(|range| match_server_ports(range, Destination));
         let ports = ports.unwrap_or_default();
-        for destination in destination_conditions(&entry.to, host_subnets) {
+        for destination in ct_matches_for_outbound_destination(&entry.to, host_subnets) {
             let destination = Vec::from_iter(destination.into_iter().map(Connection));
             rules.push(build_packet_accept_rule("entry", &[&ports, &destination]));
         }
@@ -288,7 +302,7 @@ fn build_outbound_rules(list: Option<&OutboundList>, host_subnets: &[IpNetwork])
 }
 
 /// Returns the conditions of which a connection to `destination` meets one.
-fn destination_conditions(
+fn ct_matches_for_outbound_destination(
     destination: &OutboundDestination,
     host_subnets: &[IpNetwork],
 ) -> Vec<Vec<ConntrackExpr>> {

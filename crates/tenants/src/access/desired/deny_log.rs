@@ -43,7 +43,7 @@ pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> 
         .collect()
 }
 
-pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
+pub(super) fn build_deny_logging_chains() -> BTreeMap<String, Vec<NftRule>> {
     let mut chains = BTreeMap::new();
     for (action, family) in all_unmatched_packet_actions() {
         let name = format!("note-{}", action.chain_name(family));
@@ -215,7 +215,7 @@ impl UnmatchedPacketAction {
         rules
     }
 
-    fn key_flags(self, path: ClientPath) -> u32 {
+    fn deny_log_key_flag_bits(self, path: ClientPath) -> u32 {
         let mut flags = 0;
         if self.direction == AccessDirection::Out {
             flags |= OUTBOUND_FLAG;
@@ -230,7 +230,7 @@ impl UnmatchedPacketAction {
     }
 
     fn build_logging_rules(self, family: IpFamily, path: ClientPath) -> Vec<NftRule> {
-        let flags = self.key_flags(path);
+        let flags = self.deny_log_key_flag_bits(path);
         let tcp = [NftExpr::Protocol(IPPROTO_TCP)];
         let udp = [NftExpr::Protocol(IPPROTO_UDP)];
         let neither_tcp_nor_udp = [IPPROTO_TCP, IPPROTO_UDP].map(NftExpr::NotProtocol);
@@ -282,7 +282,7 @@ impl UnmatchedPacketAction {
             set: log_rate_limit_set(family).name,
             key: vec![
                 SetKeyField::Number(flags),
-                SetKeyField::Peer(family, self.direction.filtered_connection_end()),
+                SetKeyField::Peer(family, self.direction.connection_side_protected_by_list()),
             ],
             seconds: DENY_LOG_TIMEOUT_SECS,
             burst: DENY_LOG_BURST,

@@ -10,12 +10,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::base_ruleset::build_base_ruleset;
-use super::deny_log::build_log_only_chains;
+use super::deny_log::build_deny_logging_chains;
 use super::list_chains::{
     add_desired_chains_for_attachment_ip, chain_names_for_address,
-    parse_chain_direction_and_address, preserve_lost_network_chains,
+    exempt_lost_network_chains_from_patch, parse_chain_direction_and_address,
 };
-use super::member_names::{HashedAddressOwnership, address_in_element};
+use super::member_names::{HashedAddressOwnership, ip_in_name_set_or_owner_map_element};
 use super::{AccessDirection, HostLanAddresses, TABLE_NAME};
 use crate::managed_network::ManagedNetworks;
 use crate::mesh::member::AccessListIdentity;
@@ -82,33 +82,33 @@ impl AccessTableInputs<'_> {
     /// Returns the desired table, or `None` if nothing needs a table. Also removes from `snapshot`
     /// the chains and elements that must stay in the kernel, because a patch deletes only what the
     /// snapshot shows.
-    pub fn build_desired_ruleset(
+    pub fn build_ruleset_and_prune_snapshot(
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Option<DesiredTableContents> {
-        let local_addresses = self.find_local_addresses();
+        let local_addresses = self.group_local_ips_by_having_record();
         let records = local_addresses.attachments.values().copied();
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
-        let keeps_chains = self.hide_chains_without_records(snapshot, &local_addresses);
-        let kept_defaults = self.hide_lost_network_defaults(snapshot);
+        let keeps_chains = self.exempt_unrecorded_chains_from_deletion(snapshot, &local_addresses);
+        let kept_defaults = self.exempt_lost_default_acls_from_deletion(snapshot);
         if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
-        hide_elements_of_addresses(snapshot, &local_addresses.unrecorded);
+        exempt_ip_set_elements_from_deletion(snapshot, &local_addresses.unrecorded);
 
         let mut ruleset =
             build_base_ruleset(self.managed_networks, self.tenant, &self.lan, &kept_defaults);
-        ruleset.chains.extend(build_log_only_chains());
+        ruleset.chains.extend(build_deny_logging_chains());
         for (&ip, record) in &local_addresses.attachments {
             add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
         }
-        for (ip, ownership) in self.all_ownerships(snapshot, &local_addresses) {
+        for (ip, ownership) in self.owners_and_names_of_all_ips(snapshot, &local_addresses) {
             ruleset.elements.extend(ownership.build_set_elements(ip));
         }
         Some(ruleset)
     }
 
-    fn find_local_addresses(&self) -> LocalAddresses<'_> {
+    fn group_local_ips_by_having_record(&self) -> LocalAddresses<'_> {
         let attachments = self.local_attachments_by_address();
         let routed_ips = self.routes.keys().copied();
         let unrecorded = routed_ips.filter(|ip| !attachments.contains_key(ip)).collect();
@@ -120,8 +120,8 @@ impl AccessTableInputs<'_> {
     fn local_attachments_by_address(&self) -> BTreeMap<IpAddr, &AttachmentRecord> {
         let mut claims = Vec::new();
         for record in &self.records {
-            for address in record.routed_addresses() {
-                if let Some(rank) = self.rank_claim(record, address.ip()) {
+            for address in record.addresses_routed_by_tenant_router() {
+                if let Some(rank) = self.rank_record_as_owner_of_ip(record, address.ip()) {
                     claims.push((rank, address.ip(), record));
                 }
             }
@@ -134,7 +134,11 @@ impl AccessTableInputs<'_> {
 
     /// Returns the rank of `record` among the records that list `ip`, or `None` if `record` cannot
     /// be the address's owner.
-    fn rank_claim(&self, record: &AttachmentRecord, ip: IpAddr) -> Option<ClaimRank> {
+    fn rank_record_as_owner_of_ip(
+        &self,
+        record: &AttachmentRecord,
+        ip: IpAddr,
+    ) -> Option<ClaimRank> {
         let port = record.tenant_port_name().map(|port| port.as_str());
         let rank = ClaimRank {
             is_starting: record.is_unfinished() && !record.detaching,
@@ -155,7 +159,7 @@ impl AccessTableInputs<'_> {
 
     /// Removes from `snapshot` the chains of addresses whose attachment record or network record is
     /// lost, so that the patch does not delete them. Returns whether there were any.
-    fn hide_chains_without_records(
+    fn exempt_unrecorded_chains_from_deletion(
         &self,
         snapshot: &mut NftTableSnapshot,
         local_addresses: &LocalAddresses<'_>,
@@ -170,7 +174,7 @@ impl AccessTableInputs<'_> {
         // router still has a route to the container.
         for (ip, record) in &local_addresses.attachments {
             if self.routes.contains_key(ip) {
-                preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
+                exempt_lost_network_chains_from_patch(snapshot, self.managed_networks, record, *ip);
             }
         }
         snapshot.chains.len() < chains_before
@@ -179,7 +183,7 @@ impl AccessTableInputs<'_> {
     /// Removes from `snapshot` the default lists of lost or unreadable networks, so that the patch
     /// does not delete them while containers have routes in their subnets. Returns the direction
     /// and subnet of each such list.
-    fn hide_lost_network_defaults(
+    fn exempt_lost_default_acls_from_deletion(
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Vec<(AccessDirection, IpNetwork)> {
@@ -188,7 +192,7 @@ impl AccessTableInputs<'_> {
 
         let mut hidden = Vec::new();
         for chain in chains {
-            if let Some((direction, subnet)) = parse_default_list_chain(&chain)
+            if let Some((direction, subnet)) = parse_default_acl_chain_name(&chain)
                 && orphaned_ips.iter().any(|&ip| subnet.contains(ip))
             {
                 snapshot.chains.remove(&chain);
@@ -208,12 +212,12 @@ impl AccessTableInputs<'_> {
     }
 
     /// Returns the owner and names of each recorded address. A local owner wins over a remote one.
-    fn all_ownerships(
+    fn owners_and_names_of_all_ips(
         &self,
         snapshot: &NftTableSnapshot,
         local_addresses: &LocalAddresses<'_>,
     ) -> BTreeMap<IpAddr, HashedAddressOwnership> {
-        let mut ownerships = self.remote_ownerships(snapshot);
+        let mut ownerships = self.owners_and_names_of_remote_ips(snapshot);
         // The router has routes to local containers for the `unrecorded` addresses, so those
         // addresses must not get the names of a container on another host.
         ownerships.retain(|ip, _| !local_addresses.unrecorded.contains(ip));
@@ -228,7 +232,7 @@ impl AccessTableInputs<'_> {
 
     /// Returns the owner and names of each address on another host. If the records may be outdated,
     /// the entries of the kernel's table take precedence.
-    fn remote_ownerships(
+    fn owners_and_names_of_remote_ips(
         &self,
         snapshot: &NftTableSnapshot,
     ) -> BTreeMap<IpAddr, HashedAddressOwnership> {
@@ -239,7 +243,8 @@ impl AccessTableInputs<'_> {
             .map(|(ip, member)| (*ip, HashedAddressOwnership::new(member, is_local)))
             .collect();
         if !self.is_current {
-            let mut in_kernel = HashedAddressOwnership::parse_map_elements(&snapshot.elements);
+            let mut in_kernel =
+                HashedAddressOwnership::parse_owner_map_into_ip_ownerships(&snapshot.elements);
             in_kernel.retain(|_, ownership| !ownership.owner.is_local());
             ownerships.extend(in_kernel);
         }
@@ -247,7 +252,7 @@ impl AccessTableInputs<'_> {
     }
 }
 
-fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)> {
+fn parse_default_acl_chain_name(chain: &str) -> Option<(AccessDirection, IpNetwork)> {
     let (direction, address_or_subnet) = parse_chain_direction_and_address(chain)?;
     // A network's chain is named after a subnet, and a container's after a bare address.
     if !address_or_subnet.contains('/') {
@@ -258,15 +263,16 @@ fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)>
 
 /// Removes from `snapshot` the set elements that belong to any of `ips`, so that the patch does not
 /// delete them.
-fn hide_elements_of_addresses(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
+fn exempt_ip_set_elements_from_deletion(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
     snapshot.elements.retain(|element| {
-        let container_ip = address_in_list_element(element).or_else(|| address_in_element(element));
+        let container_ip = container_ip_in_acl_dispatch_element(element)
+            .or_else(|| ip_in_name_set_or_owner_map_element(element));
         container_ip.is_none_or(|ip| !ips.contains(&ip))
     });
 }
 
 /// Returns the container's address in an element that selects its lists.
-fn address_in_list_element(element: &SetElement) -> Option<IpAddr> {
+fn container_ip_in_acl_dispatch_element(element: &SetElement) -> Option<IpAddr> {
     match (&element.key[..], &element.value[..]) {
         // An element of a map from addresses to chains, or of the set of backends that may connect
         // to themselves.
@@ -286,9 +292,9 @@ fn describe_chain(chain: &str) -> String {
 }
 
 fn describe_element(element: &SetElement) -> String {
-    if let Some(ip) = address_in_element(element) {
+    if let Some(ip) = ip_in_name_set_or_owner_map_element(element) {
         format!("the names of {ip}")
-    } else if let Some(ip) = address_in_list_element(element) {
+    } else if let Some(ip) = container_ip_in_acl_dispatch_element(element) {
         format!("the lists of {ip}")
     } else {
         "the addresses of `lan` and `host`".to_owned()

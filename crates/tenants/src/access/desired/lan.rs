@@ -30,7 +30,7 @@ pub(super) fn lan_subnets_nft_set(family: IpFamily) -> NftSet {
     NftSet::new_interval(NftSet::name_with_family_suffix("lan", family), family)
 }
 
-pub(super) fn host_address_set(family: IpFamily) -> NftSet {
+pub(super) fn host_address_nft_set_definition(family: IpFamily) -> NftSet {
     NftSet::new(
         NftSet::name_with_family_suffix("host", family),
         &[NftDataType::Address(family)],
@@ -82,7 +82,11 @@ impl HostLanAddresses {
 
     /// Returns whether an inbound list's `source` matches a client that has connected through the
     /// uplink.
-    pub fn client_matches_source(&self, source: &InboundSource, client: IpAddr) -> bool {
+    pub fn external_client_matches_acl_source(
+        &self,
+        source: &InboundSource,
+        client: IpAddr,
+    ) -> bool {
         let is_lan = is_private_address(client)
             && !all_tenant_router_uplinks_subnet(IpFamily::from_ip(client)).contains(client);
         match source {
@@ -101,7 +105,7 @@ impl HostLanAddresses {
     pub(super) fn build_set_elements(&self) -> Vec<SetElement> {
         let host_element = |ip| {
             SetElement::new(
-                host_address_set(IpFamily::from_ip(ip)).name,
+                host_address_nft_set_definition(IpFamily::from_ip(ip)).name,
                 &[NftValue::Address(ip)],
                 &[],
             )
@@ -177,6 +181,6 @@ pub(super) fn private_subnets(family: IpFamily) -> impl Iterator<Item = IpNetwor
 }
 
 /// Matches an address that is neither private nor in a subnet of the host.
-pub(super) fn match_not_nearby(family: IpFamily, side: PacketSide) -> NftExpr {
+pub(super) fn match_ip_outside_lan_and_private(family: IpFamily, side: PacketSide) -> NftExpr {
     NftExpr::NotIn(lan_subnets_nft_set(family).name, vec![SetKeyField::Peer(family, side)])
 }

@@ -9,10 +9,10 @@ use ipnetwork::IpNetwork;
 
 use super::deny_log::UnmatchedPacketAction;
 use super::lan::{
-    HOST_LOOPBACK_SNAT_ADDRESS, all_tenant_router_uplinks_subnet, host_address_set,
-    match_not_nearby, private_subnets,
+    HOST_LOOPBACK_SNAT_ADDRESS, all_tenant_router_uplinks_subnet, host_address_nft_set_definition,
+    match_ip_outside_lan_and_private, private_subnets,
 };
-use super::member_names::match_member_name;
+use super::member_names::match_ip_of_named_container;
 use super::resolved_ips::build_domain_accept_rules;
 use super::{
     AccessDirection, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
@@ -83,7 +83,7 @@ pub fn add_desired_chains_for_attachment_ip(
         ruleset.elements.insert(hairpin_element);
     }
 
-    let lists = select_lists_needing_chains(managed_networks, record, ip);
+    let lists = select_acls_needing_per_ip_chains(managed_networks, record, ip);
     let chains = access_lists_to_nft_rules(
         managed_networks.for_tenant(tenant),
         (lists.inbound.as_ref(), lists.outbound.as_ref()),
@@ -98,7 +98,7 @@ pub fn add_desired_chains_for_attachment_ip(
 ///
 /// The attachment's own lists always need chains. Its network's default lists need them only if
 /// `ip` is outside the network's subnets, because the subnets' chains cover the other addresses.
-fn select_lists_needing_chains(
+fn select_acls_needing_per_ip_chains(
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -171,7 +171,7 @@ pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
 /// Removes from `snapshot` an address's copies of its network's default lists if the network's
 /// record is lost or unreadable, so that the patch keeps them. Returns whether there were any. Such
 /// copies exist for an address outside the network's subnets.
-pub fn preserve_lost_network_chains(
+pub fn exempt_lost_network_chains_from_patch(
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
@@ -273,7 +273,7 @@ fn subnet_match_exprs(family: IpFamily, side: PacketSide, subnet: IpNetwork) -> 
 
 /// Returns the conditions under which a connection's client is from `source`. Any one of them
 /// suffices, so an empty list matches no client.
-fn client_conditions(
+fn nft_matches_for_inbound_source(
     tenant: TenantNetworksView<'_>,
     source: &InboundSource,
     family: IpFamily,
@@ -297,7 +297,9 @@ fn client_conditions(
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets.filter_map(|subnet| subnet_match_exprs(family, side, *subnet)).collect()
         }
-        InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
+        InboundSource::Name(name) => {
+            vec![vec![match_ip_of_named_container(family, side, name.as_str())]]
+        }
     }
 }
 
@@ -339,7 +341,7 @@ fn internet_client_conditions(family: IpFamily) -> Vec<Condition> {
 
 /// Matches the host as a client: at a published port, or as a member of the tenant's network.
 fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
-    let as_member = vec![match_member_name(family, check.client_side(), "host")];
+    let as_member = vec![match_ip_of_named_container(family, check.client_side(), "host")];
     // The reverse check is for connections whose ends both sent first. Those cannot come through a
     // published port, so only the host's membership counts.
     if check == Check::Reverse {
@@ -350,8 +352,10 @@ fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
     // another host's port, containers of every tenant arrive with this host's address too.
     let via_local_port =
         NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
-    let is_host_address =
-        NftExpr::In(host_address_set(family).name, vec![SetKeyField::Peer(family, Source)]);
+    let is_host_address = NftExpr::In(
+        host_address_nft_set_definition(family).name,
+        vec![SetKeyField::Peer(family, Source)],
+    );
     vec![vec![via_local_port, is_host_address], as_member]
 }
 
@@ -364,19 +368,18 @@ fn build_udp_simultaneous_open_rules(
 ) -> Vec<NftRule> {
     // A list in watch mode denies nothing, so every packet passes the reverse check.
     if list.watch {
-        return vec![build_reverse_accept_rule(&ALWAYS, &ALWAYS)];
+        return vec![build_simultaneous_open_accept_rule(&ALWAYS, &ALWAYS)];
     }
 
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let port_conditions = reverse_udp_port_conditions(&entry.ports);
-        let clients = entry
-            .from
-            .iter()
-            .flat_map(|source| client_conditions(tenant, source, family, Check::Reverse));
+        let port_conditions = udp_port_matches_for_reverse_check(&entry.ports);
+        let clients = entry.from.iter().flat_map(|source| {
+            nft_matches_for_inbound_source(tenant, source, family, Check::Reverse)
+        });
         for client in clients {
             for ports in &port_conditions {
-                rules.push(build_reverse_accept_rule(ports, &client));
+                rules.push(build_simultaneous_open_accept_rule(ports, &client));
             }
         }
     }
@@ -387,7 +390,7 @@ fn build_udp_simultaneous_open_rules(
 
 /// Returns a condition for each UDP range among an entry's `ranges`, for the reverse check. An
 /// entry without ranges allows every port.
-fn reverse_udp_port_conditions(ranges: &[PortRange]) -> Vec<Condition> {
+fn udp_port_matches_for_reverse_check(ranges: &[PortRange]) -> Vec<Condition> {
     if ranges.is_empty() {
         return vec![ALWAYS];
     }
@@ -398,7 +401,7 @@ fn reverse_udp_port_conditions(ranges: &[PortRange]) -> Vec<Condition> {
         .collect()
 }
 
-fn build_reverse_accept_rule(ports: &[NftExpr], client: &[NftExpr]) -> NftRule {
+fn build_simultaneous_open_accept_rule(ports: &[NftExpr], client: &[NftExpr]) -> NftRule {
     let in_reverse_check = [simultaneous_open::match_reverse_check_fwmark()];
     let end_reverse_check = [simultaneous_open::clear_fwmark_expr()];
     build_packet_accept_rule(
@@ -417,10 +420,9 @@ fn inbound_list_to_nft_rules(
     let mut rules = Vec::new();
     let mut ping_rules = Vec::new();
     for entry in &list.entries {
-        let clients = entry
-            .from
-            .iter()
-            .flat_map(|source| client_conditions(tenant, source, family, Check::Normal));
+        let clients = entry.from.iter().flat_map(|source| {
+            nft_matches_for_inbound_source(tenant, source, family, Check::Normal)
+        });
         for client in clients {
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
@@ -456,7 +458,9 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
         let destinations = match &entry.to {
             OutboundDestination::Any => vec![ALWAYS],
             OutboundDestination::Lan => private_subnets(family).filter_map(match_subnet).collect(),
-            OutboundDestination::Internet => vec![vec![match_not_nearby(family, Destination)]],
+            OutboundDestination::Internet => {
+                vec![vec![match_ip_outside_lan_and_private(family, Destination)]]
+            }
             OutboundDestination::Subnet(subnet) => Vec::from_iter(match_subnet(*subnet)),
             OutboundDestination::Domain(domain) => {
                 rules.extend(build_domain_accept_rules(domain, &ports, family));

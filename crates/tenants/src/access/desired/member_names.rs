@@ -80,13 +80,18 @@ pub fn owner_map_key_at_position(ip: IpAddr, position: u32) -> (NftSet, Vec<NftV
     (ip_to_owner_and_names_nft_map(IpFamily::from_ip(ip)), key)
 }
 
-pub(super) fn match_member_name(family: IpFamily, side: PacketSide, name: &str) -> NftExpr {
-    let key = NameHash::from_name(name).lookup_key_with(&[SetKeyField::Peer(family, side)]);
+pub(super) fn match_ip_of_named_container(
+    family: IpFamily,
+    side: PacketSide,
+    name: &str,
+) -> NftExpr {
+    let key = NameHash::from_name(name)
+        .build_set_key_from_hash_and_fields(&[SetKeyField::Peer(family, side)]);
     NftExpr::In(name_hash_and_ip_pairs_set(family).name, key)
 }
 
 /// Returns the address in an element of the names set or of the owner map.
-pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
+pub(super) fn ip_in_name_set_or_owner_map_element(element: &SetElement) -> Option<IpAddr> {
     match element.key[..] {
         // The owner map's key is an address and a position. A name's key is a hash and an address.
         [NftValue::Address(ip), NftValue::Number(_)] | [_, _, NftValue::Address(ip)] => Some(ip),
@@ -103,7 +108,7 @@ impl HashedAddressOwnership {
     }
 
     /// Parses sorted elements of the owner map into each address's owner and names.
-    pub fn parse_map_elements<'e>(
+    pub fn parse_owner_map_into_ip_ownerships<'e>(
         elements: impl IntoIterator<Item = &'e SetElement>,
     ) -> BTreeMap<IpAddr, Self> {
         let mut ownerships: BTreeMap<IpAddr, Self> = BTreeMap::new();
@@ -126,7 +131,10 @@ impl HashedAddressOwnership {
         ownerships
     }
 
-    pub fn name_set_keys(&self, ip: IpAddr) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
+    pub fn name_hash_and_ip_set_keys(
+        &self,
+        ip: IpAddr,
+    ) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
         self.names.iter().map(move |name| {
             let key = [&name.to_nft_values()[..], &[NftValue::Address(ip)]].concat();
             (name_hash_and_ip_pairs_set(IpFamily::from_ip(ip)), key)
@@ -144,7 +152,7 @@ impl HashedAddressOwnership {
             let (map, key) = owner_map_key_at_position(ip, position);
             elements.push(SetElement::new(map.name, &key, &value));
         }
-        for (set, key) in self.name_set_keys(ip) {
+        for (set, key) in self.name_hash_and_ip_set_keys(ip) {
             elements.push(SetElement::new(set.name, &key, &[]));
         }
         elements
@@ -154,11 +162,13 @@ impl HashedAddressOwnership {
 /// Returns the addresses that `patch` takes from their owners, or gives to new owners. Owners are
 /// compared by their router port, so renaming an owner does not count as a change.
 pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> AddressOwnerChanges {
-    let old_owners = HashedAddressOwnership::parse_map_elements(&patch.element_changes.removed);
-    let new_owners = HashedAddressOwnership::parse_map_elements(&patch.element_changes.added);
+    let old_owners =
+        HashedAddressOwnership::parse_owner_map_into_ip_ownerships(&patch.element_changes.removed);
+    let new_owners =
+        HashedAddressOwnership::parse_owner_map_into_ip_ownerships(&patch.element_changes.added);
 
-    let vacated = ips_without_same_port_in(&old_owners, &new_owners);
-    let taken = ips_without_same_port_in(&new_owners, &old_owners);
+    let vacated = ips_missing_or_on_other_router_port(&old_owners, &new_owners);
+    let taken = ips_missing_or_on_other_router_port(&new_owners, &old_owners);
     let was_local = |ip: &IpAddr| old_owners.get(ip).is_some_and(|old| old.owner.is_local());
     let vacated_on_this_host = vacated.iter().copied().filter(was_local).collect();
 
@@ -175,7 +185,7 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> AddressOwnerCh
 }
 
 /// Returns the addresses in `owners` that `others` lacks, or gives to another router port.
-fn ips_without_same_port_in(
+fn ips_missing_or_on_other_router_port(
     owners: &BTreeMap<IpAddr, HashedAddressOwnership>,
     others: &BTreeMap<IpAddr, HashedAddressOwnership>,
 ) -> BTreeSet<IpAddr> {

@@ -17,7 +17,8 @@ pub use base_ruleset::{
 };
 pub use container_guard::{GUARD_EXIT_CHAIN, GUARD_TABLE};
 pub(super) use container_guard::{
-    GuardedLink, LABELS_MARK_CHAIN, build_guard_table, build_label_guard_table,
+    GuardedLink, LABELS_MARK_CHAIN, build_filter_table_from_label_acls,
+    build_in_container_filter_table,
 };
 pub use deny_log::{
     DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DeniedPacketTotals, MAX_DENY_LOG_ENTRIES,
@@ -26,8 +27,8 @@ pub use deny_log::{
 pub use full_ruleset::{AccessTableInputs, describe_access_list_drift, has_access_lists};
 pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses};
 pub use list_chains::{
-    add_desired_chains_for_attachment_ip, chain_names_for_address, nft_set_keys_for_address,
-    preserve_lost_network_chains,
+    add_desired_chains_for_attachment_ip, chain_names_for_address,
+    exempt_lost_network_chains_from_patch, nft_set_keys_for_address,
 };
 pub use member_names::{
     AddressOwnerHash, HashedAddressOwnership, find_ips_changing_owner_in_patch,
@@ -65,7 +66,7 @@ impl AccessDirection {
 
     /// Returns the side of a connection that this list protects: the server for inbound lists, the
     /// client for outbound lists.
-    fn filtered_connection_end(self) -> PacketSide {
+    fn connection_side_protected_by_list(self) -> PacketSide {
         match self {
             Self::In => PacketSide::Destination,
             Self::Out => PacketSide::Source,
@@ -91,7 +92,7 @@ impl NameHash {
         self.0.map(NftValue::Number)
     }
 
-    fn lookup_key_with(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
+    fn build_set_key_from_hash_and_fields(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
         [&self.0.map(SetKeyField::Number)[..], rest].concat()
     }
 }

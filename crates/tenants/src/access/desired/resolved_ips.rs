@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::NameHash;
-use super::lan::match_not_nearby;
+use super::lan::match_ip_outside_lan_and_private;
 use netpipe_spec::access::DomainPattern;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -99,11 +99,12 @@ pub(super) fn build_domain_accept_rules(
 
     let mut shared_terms = ports.to_vec();
     if domain.excludes_lan {
-        shared_terms.push(match_not_nearby(family, Destination));
+        shared_terms.push(match_ip_outside_lan_and_private(family, Destination));
     }
 
-    let key =
-        digest.lookup_key_with(&[Source, Destination].map(|side| SetKeyField::Peer(family, side)));
+    let key = digest.build_set_key_from_hash_and_fields(
+        &[Source, Destination].map(|side| SetKeyField::Peer(family, side)),
+    );
     let resolved = [
         NftExpr::In(set.clone(), key.clone()),
         NftExpr::Connection(ConntrackExpr::SetMark(mark)),

@@ -60,13 +60,13 @@ pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
 /// Builds the rules that send packets of a possible simultaneous open to the reverse check. TCP and
 /// ICMP are exempt, because their headers show which packet is a reply.
 pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
-    let mut rules = vec![check_outgoing_requests()];
-    rules.extend(IpFamily::ALL.map(check_incoming_flagged_replies));
+    let mut rules = vec![build_outgoing_request_check_rule()];
+    rules.extend(IpFamily::ALL.map(build_flagged_reply_check_rule));
     rules
 }
 
 /// Builds the rule for step 1: a local client sends to another host.
-fn check_outgoing_requests() -> NftRule {
+fn build_outgoing_request_check_rule() -> NftRule {
     let to_other_host = match_ifname(Destination, names::routed_vxlan_ifname().as_str());
     let is_request = NftExpr::Connection(ConntrackExpr::SentBy(Source));
     let exempt_protocols = [
@@ -82,7 +82,7 @@ fn check_outgoing_requests() -> NftRule {
 }
 
 /// Builds the rule for step 3: a flagged packet from another host looks like a reply.
-fn check_incoming_flagged_replies(family: IpFamily) -> NftRule {
+fn build_flagged_reply_check_rule(family: IpFamily) -> NftRule {
     let from_other_host = match_ifname(Source, names::routed_vxlan_ifname().as_str());
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     // The sending router flags a packet with `NOT_A_REPLY_TTL`. Match one less, because this router

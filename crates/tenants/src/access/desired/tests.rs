@@ -42,7 +42,7 @@ fn each_client_at_a_published_port_has_its_words() {
     ] {
         let keywords: Vec<_> = [InboundSource::Lan, InboundSource::Internet, InboundSource::Host]
             .into_iter()
-            .filter(|source| lan.client_matches_source(source, parse_ip(client)))
+            .filter(|source| lan.external_client_matches_acl_source(source, parse_ip(client)))
             .map(|source| source.to_string())
             .collect();
         assert_eq!(keywords.join(" "), expected, "{client}");
@@ -102,7 +102,7 @@ fn build_sample_ruleset(
         is_current: true,
     };
     change(&mut inputs);
-    inputs.build_desired_ruleset(snapshot)
+    inputs.build_ruleset_and_prune_snapshot(snapshot)
 }
 
 fn build_fresh_ruleset(
@@ -134,7 +134,8 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
         let after =
             build_sample_ruleset(&mut before.clone(), |inputs| inputs.is_current = is_current);
         assert_eq!(
-            HashedAddressOwnership::parse_map_elements(&after.unwrap().elements).len(),
+            HashedAddressOwnership::parse_owner_map_into_ip_ownerships(&after.unwrap().elements)
+                .len(),
             count
         );
     }

@@ -84,8 +84,10 @@ impl HostRoutingState {
         ipv6: bool,
     ) -> Result<EgressPath, ExitUnavailable> {
         match exit {
-            TenantExitSelector::Link(name) => self.resolve_link_exit(name, ipv6),
-            TenantExitSelector::Addresses(addresses) => self.resolve_address_exit(addresses, ipv6),
+            TenantExitSelector::Link(name) => self.resolve_egress_path_by_interface(name, ipv6),
+            TenantExitSelector::Addresses(addresses) => {
+                self.resolve_egress_path_by_source_ip(addresses, ipv6)
+            }
         }
     }
 
@@ -98,7 +100,11 @@ impl HostRoutingState {
         })
     }
 
-    fn resolve_link_exit(&self, name: &IfName, ipv6: bool) -> Result<EgressPath, ExitUnavailable> {
+    fn resolve_egress_path_by_interface(
+        &self,
+        name: &IfName,
+        ipv6: bool,
+    ) -> Result<EgressPath, ExitUnavailable> {
         let is_named = |link: &&Link| {
             let mut names = link.altnames.iter().chain([&link.name]);
             names.any(|link_name| link_name == name.as_str())
@@ -131,14 +137,14 @@ impl HostRoutingState {
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
 
         let required_link = self
-            .build_egress_link(link, ipv6)
+            .build_egress_routes_via_link(link, ipv6)
             .ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
         Ok(EgressPath { source: source.ip.ip(), required_link: Some(required_link) })
     }
 
     /// Resolves an exit that lists source addresses, to the first of them that is on a link that is
     /// up.
-    fn resolve_address_exit(
+    fn resolve_egress_path_by_source_ip(
         &self,
         addresses: &[IpAddr],
         ipv6: bool,
@@ -155,7 +161,7 @@ impl HostRoutingState {
                 continue;
             };
             if link.up {
-                let required_link = self.require_link_if_secondary(link, ipv6);
+                let required_link = self.egress_link_if_secondary_uplink(link, ipv6);
                 return Ok(EgressPath { source, required_link });
             }
             reason = ExitUnavailable::Down(link.name.clone());
@@ -179,14 +185,14 @@ impl HostRoutingState {
     ///
     /// A secondary link has a default route, but is not the one that the host uses. Packets with
     /// its address must leave through it, because the primary link's provider would drop them.
-    fn require_link_if_secondary(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
+    fn egress_link_if_secondary_uplink(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let [ipv4_primary, ipv6_primary] = self.default_links;
         let primary_link = if ipv6 { ipv6_primary } else { ipv4_primary };
         let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
         if !has_default_route || primary_link == Some(link.index) {
             return None;
         }
-        self.build_egress_link(link, ipv6)
+        self.build_egress_routes_via_link(link, ipv6)
     }
 
     fn routes_on_link(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
@@ -198,24 +204,24 @@ impl HostRoutingState {
 
     /// Builds the routes that send a tenant's outbound traffic through `link`: copies of the link's
     /// own routes, and a default route. Returns `None` if the link's name is not a valid `IfName`.
-    fn build_egress_link(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
+    fn build_egress_routes_via_link(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let name = link.name.parse().ok()?;
-        let widest_route = self.find_widest_outward_route(link, ipv6);
+        let widest_route = self.find_default_or_widest_gateway_route(link, ipv6);
         let has_gateway = widest_route.is_some_and(|route| route.gateway.is_some());
         let is_ethernet = link.hardware == libc::ARPHRD_ETHER;
 
         // Copy no routes for a tunnel without gateways: its default route covers all other routes.
         let mut routes = if is_ethernet || has_gateway {
-            self.copy_specific_routes(link, ipv6)
+            self.clone_non_default_routes_of_link(link, ipv6)
         } else {
             Vec::new()
         };
 
         // The table's default route uses the next hop of the link's widest route. Without such a
         // route, it sends packets straight onto the link.
-        let everything = default_destination(ipv6);
+        let everything = zero_length_prefix_of_family(ipv6);
         routes.push(match widest_route {
-            Some(route) => copy_next_hop(route, everything),
+            Some(route) => build_route_with_same_next_hop(route, everything),
             None => Route::new(everything, None, link.index, None),
         });
         Some(EgressLink {
@@ -227,14 +233,14 @@ impl HostRoutingState {
     }
 
     /// Returns the link's default route or, failing that, its widest route through a gateway.
-    fn find_widest_outward_route(&self, link: &Link, ipv6: bool) -> Option<&Route> {
+    fn find_default_or_widest_gateway_route(&self, link: &Link, ipv6: bool) -> Option<&Route> {
         self.routes_on_link(link, ipv6)
             .filter(|route| route.is_default() || route.gateway.is_some())
             .min_by_key(|route| route.destination.prefix())
     }
 
     /// Returns copies of the link's routes other than default routes, one for each destination.
-    fn copy_specific_routes(&self, link: &Link, ipv6: bool) -> Vec<Route> {
+    fn clone_non_default_routes_of_link(&self, link: &Link, ipv6: bool) -> Vec<Route> {
         let link_routes = self.routes_on_link(link, ipv6);
         let mut originals = Vec::from_iter(link_routes.filter(|route| !route.is_default()));
         // Put direct routes first, because a route's gateway must be reachable when it is added.
@@ -245,21 +251,21 @@ impl HostRoutingState {
             // The same destination may appear with several metrics, or in several tables. Keep the
             // first.
             if copies.iter().all(|copy| copy.destination != route.destination) {
-                copies.push(copy_next_hop(route, route.destination));
+                copies.push(build_route_with_same_next_hop(route, route.destination));
             }
         }
         copies
     }
 }
 
-fn copy_next_hop(original: &Route, destination: IpNetwork) -> Route {
+fn build_route_with_same_next_hop(original: &Route, destination: IpNetwork) -> Route {
     Route {
         onlink: original.onlink,
         ..Route::new(destination, original.gateway, original.link, None)
     }
 }
 
-fn default_destination(ipv6: bool) -> IpNetwork {
+fn zero_length_prefix_of_family(ipv6: bool) -> IpNetwork {
     let unspecified: IpAddr =
         if ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     names::build_ip_network(unspecified, 0)

@@ -92,7 +92,7 @@ impl ResolvedExit {
 
     fn choose_rule_priority(&self, others: &[RoutingRule]) -> u32 {
         let mut priority = ROUTING_RULE_PRIORITY;
-        for rule in others.iter().filter(|rule| self.could_be_routed_by(rule)) {
+        for rule in others.iter().filter(|rule| self.could_ip_rule_match_tenant_traffic(rule)) {
             let just_ahead = rule.priority.unwrap_or(0).saturating_sub(1);
             priority = priority.min(just_ahead);
         }
@@ -101,7 +101,7 @@ impl ResolvedExit {
     }
 
     /// Returns whether `rule` could send the tenant's packets to a routing table other than `local`.
-    fn could_be_routed_by(&self, rule: &RoutingRule) -> bool {
+    fn could_ip_rule_match_tenant_traffic(&self, rule: &RoutingRule) -> bool {
         let selects_table = rule.table.is_some_and(|table| table != RT_TABLE_LOCAL);
         if rule.ipv6 != self.address.is_ipv6() || !selects_table {
             return false;

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use super::ResolvedExit;
 use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
-    self, AFTER_SRCNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, base_chain,
-    match_ifname, regular_chain, rule,
+    self, AFTER_SRCNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY,
+    build_hooked_base_chain, build_unhooked_chain, match_ifname, rule,
 };
 use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
 use netpipe_spec::StoreId;
@@ -53,22 +53,27 @@ pub fn build_exit_nft_table(
     let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
     let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
     let chains = vec![
-        base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
-        base_chain("steer", NfHook::Prerouting, FWMARK_CHAIN_PRIORITY, build_fwmark_rules(exits)),
-        base_chain(
+        build_hooked_base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
+        build_hooked_base_chain(
+            "steer",
+            NfHook::Prerouting,
+            FWMARK_CHAIN_PRIORITY,
+            build_fwmark_rules(exits),
+        ),
+        build_hooked_base_chain(
             "forward",
             NfHook::Forward,
             FILTER_PRIORITY,
             build_forward_only_via_exit_rules(exits),
         ),
         build_snat_chain(exits),
-        base_chain(
+        build_hooked_base_chain(
             "leaving",
             NfHook::Postrouting,
             AFTER_SRCNAT_PRIORITY,
             build_wrong_snat_drop_rules(),
         ),
-        regular_chain(LOCAL_CONTAINERS_CHAIN, build_local_container_accept_rules(nat)),
+        build_unhooked_chain(LOCAL_CONTAINERS_CHAIN, build_local_container_accept_rules(nat)),
     ];
 
     let mut table = nft::build_table(TABLE_NAME, store, chains);
@@ -83,7 +88,7 @@ pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     }
 }
 
-fn build_non_exit_accept_rule() -> NftRule {
+fn build_accept_unless_from_exit_tenant() -> NftRule {
     rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
 
@@ -123,7 +128,7 @@ fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     // uses the exit.
 
     rules.extend([
-        build_non_exit_accept_rule(),
+        build_accept_unless_from_exit_tenant(),
         rule!("the connection uses the exit" => match_exit_connmark(), mark(), Accept),
         build_reply_accept_rule(),
         rule!("published ports" => Translated, Accept),
@@ -142,7 +147,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     // Clamp the MSS: a VPN link has a smaller MTU than the container's link, and path MTU discovery
     // fails with many servers.
     let mut rules = vec![
-        build_non_exit_accept_rule(),
+        build_accept_unless_from_exit_tenant(),
         rule!("segments that fit" => tcp, syn, NftExpr::ClampMss),
     ];
 
@@ -174,7 +179,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
 }
 
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
-    let mut rules = vec![build_non_exit_accept_rule(), build_local_container_jump_rule()];
+    let mut rules = vec![build_accept_unless_from_exit_tenant(), build_local_container_jump_rule()];
     for exit in exits {
         let Ok(egress_path) = &exit.egress_path else {
             continue;
@@ -186,7 +191,7 @@ fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
         rules.push(rule!("the exit's address" => match_from_tenant_uplink(exit), snat));
     }
 
-    base_chain("translate", NfHook::Postrouting, EARLY_SRCNAT_PRIORITY, rules)
+    build_hooked_base_chain("translate", NfHook::Postrouting, EARLY_SRCNAT_PRIORITY, rules)
 }
 
 /// Builds the rules that drop a tenant's outbound packets whose source is not the exit's address,
@@ -197,7 +202,7 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
     let to_router =
         rule!("to a router" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Accept);
     let mut rules = vec![
-        build_non_exit_accept_rule(),
+        build_accept_unless_from_exit_tenant(),
         to_router,
         build_reply_accept_rule(),
         build_local_container_jump_rule(),

@@ -24,18 +24,18 @@ pub fn reclaim_and_require_ips_free(
     ips: &[IpAddr],
 ) -> Result<()> {
     cache_link_altnames(ctx, name, spec)?;
-    let segment = Segment::from_network(name, spec);
+    let segment = Segment::layer2_segment_of_network(name, spec);
     // A network without a layer 2 segment is routed, and shares its addresses with no other
     // network.
     let networks = match segment {
-        Some(_) => ctx.registry()?.readable_networks()?,
+        Some(_) => ctx.registry()?.list_decodable_networks()?,
         None => Vec::new(),
     };
 
     let spaces =
         address::list_segment_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
     let query = AddressConflictQuery::new(requester, ips, &spaces);
-    address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &query)
+    address::reclaim_stale_ips_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &query)
 }
 
 /// Loads the alternative names of a network's link into the context's cache, because the network's
@@ -57,7 +57,7 @@ pub fn cache_link_altnames(
     Ok(())
 }
 
-pub fn address_with_subnet_prefix(
+pub fn ip_with_prefix_len_of_its_subnet(
     spec: &NetworkSpec,
     name: &NetworkName,
     ip: IpAddr,
@@ -82,7 +82,7 @@ pub fn reserve_address(
     let spec = find(ctx, name)?;
     // For a registered network, this call just checks that `ip` is in one of its subnets.
     if let Some(spec) = &spec {
-        address_with_subnet_prefix(spec, name, ip)?;
+        ip_with_prefix_len_of_its_subnet(spec, name, ip)?;
     }
 
     reclaim_and_require_ips_free(
@@ -104,7 +104,7 @@ pub(in crate::ipam) fn write_address_reservation(
     note: Option<&str>,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    if registry.add_reservation(name, ip, note)? {
+    if registry.reserve_address_if_free(name, ip, note)? {
         return Ok(());
     }
 
@@ -112,7 +112,7 @@ pub(in crate::ipam) fn write_address_reservation(
     // reservation.
     let assume_reservation = || (name.clone(), AddressRecord::new_reservation(None));
     let (network, existing) =
-        registry.find_owner_on_segment(name, ip)?.unwrap_or_else(assume_reservation);
+        registry.find_ip_owner_on_segment(name, ip)?.unwrap_or_else(assume_reservation);
     Err(AddressConflict { network, ip, existing, host: ctx.host.clone() }.into())
 }
 
@@ -129,7 +129,7 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
         return Ok(true);
     }
     // No reservation was ended. That is an error if a link of the host has the address.
-    match registry.find_owner_on_segment(name, ip)? {
+    match registry.find_ip_owner_on_segment(name, ip)? {
         Some((space, address_record)) if address_record.host_link.is_some() => {
             Err(registry.build_address_conflict(address_record, &space, ip).into())
         }
@@ -146,11 +146,11 @@ pub fn list_allocated_addresses(
     name: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
     let registry = ctx.registry()?;
-    let networks = registry.readable_networks()?;
+    let networks = registry.list_decodable_networks()?;
     let mut used = registry.used_addresses(name)?;
     // The host's own addresses are recorded in a separate address space, so read that too.
     if let Some(name) = name
-        && let Some(space) = find_host_address_space(&registry, &networks, name)
+        && let Some(space) = find_registry_name_for_host_link_ips(&registry, &networks, name)
     {
         used.extend(registry.used_addresses(Some(&space))?);
     }
@@ -178,15 +178,15 @@ pub fn list_allocated_addresses(
 
 /// Returns the name under which the registry records the host's own addresses on the link of
 /// network `name`. Returns `None` if the network has no link, or is in a VLAN.
-fn find_host_address_space(
+fn find_registry_name_for_host_link_ips(
     registry: &Registry<'_>,
     networks: &[(NetworkName, NetworkSpec)],
     name: &NetworkName,
 ) -> Option<NetworkName> {
     let registered = networks.iter().find(|(other, _)| other == name);
-    let segment = Segment::from_network(name, registered.map(|(_, spec)| spec))?;
+    let segment = Segment::layer2_segment_of_network(name, registered.map(|(_, spec)| spec))?;
     let Segment { link, vlan } = registry.canonical_segment(&segment);
-    vlan.is_none().then(|| NetworkName::for_host_addresses(&link))
+    vlan.is_none().then(|| NetworkName::address_space_name_for_host_ips(&link))
 }
 
 fn choose_network_for_host_ip(

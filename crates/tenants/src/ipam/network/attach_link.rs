@@ -123,7 +123,7 @@ pub fn choose_network_name_by_link_and_vlan(
         return format!("{link}.{svlan}.{vlan}").parse();
     }
 
-    let default_name = NetworkName::default_for_link(link, vlan);
+    let default_name = NetworkName::default_network_name_for_link(link, vlan);
     if networks.iter().any(|(name, _)| *name == default_name) {
         return Ok(default_name);
     }

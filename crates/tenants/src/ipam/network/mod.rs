@@ -24,7 +24,7 @@ use netpipe_spec::{IfName, NetworkName, NetworkRequest, NetworkSpec};
 
 pub(super) use addresses::write_address_reservation;
 pub use addresses::{
-    address_with_subnet_prefix, cache_link_altnames, list_allocated_addresses,
+    cache_link_altnames, ip_with_prefix_len_of_its_subnet, list_allocated_addresses,
     reclaim_and_require_ips_free, release_reserved_address, reserve_address,
 };
 pub use attach_link::{
@@ -38,12 +38,12 @@ pub use attach_link::{
 /// its exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     let engine_users = [];
-    add_on_behalf_of_engine(ctx, name, request, &engine_users)
+    register_network_for_container_engine(ctx, name, request, &engine_users)
 }
 
 /// Registers a network as [`add`] does, but for a container engine. `users` identifies the engine's
 /// networks that need it, and is empty if a person asked for the network.
-pub fn add_on_behalf_of_engine(
+pub fn register_network_for_container_engine(
     ctx: &Context,
     name: &NetworkName,
     request: impl Into<NetworkRequest>,
@@ -89,7 +89,7 @@ pub fn add_on_behalf_of_engine(
             if is_added_by_user {
                 network_records::mark_network_permanent(ctx, name)?;
             }
-            converge_existing_network(ctx, name, &spec)?;
+            set_up_gateway_of_existing_network(ctx, name, &spec)?;
             Ok(false)
         }
     }
@@ -115,7 +115,11 @@ fn build_record_template(ctx: &Context, users: &[&str]) -> NetworkRecord {
 }
 
 /// Sets up the gateway of an existing managed network, to finish an `add` that was killed.
-fn converge_existing_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+fn set_up_gateway_of_existing_network(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
     if !spec.is_managed() {
         return Ok(());
     }
@@ -176,7 +180,12 @@ pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpe
     }
     validate_new_network_and_reclaim_ips(ctx, name, spec)?;
     let no_earlier_spec = None;
-    nat_gateways::check_new_gateways(ctx, no_earlier_spec, spec, InboundRouting::Closed)
+    nat_gateways::reject_conflicting_new_nat_gateways(
+        ctx,
+        no_earlier_spec,
+        spec,
+        InboundRouting::Closed,
+    )
 }
 
 fn validate_new_network_and_reclaim_ips(
@@ -189,10 +198,10 @@ fn validate_new_network_and_reclaim_ips(
     exit::validate::validate_network_exit(ctx, spec)?;
     own_router::validate_network(ctx, name, None, spec)?;
     if spec.tenant.is_some() {
-        require_no_members(ctx, name, "another gateway")?;
+        require_network_has_no_attachments(ctx, name, "another gateway")?;
     }
     if spec.port_security {
-        require_no_members(ctx, name, "port security")?;
+        require_network_has_no_attachments(ctx, name, "port security")?;
     }
     // `None` exempts no attachments from the check, because a new network has none of its own.
     require_port_security_on_segment(ctx, spec, None)?;
@@ -213,13 +222,13 @@ fn sync_cdi_and_warn_of_network_problems(
         && spec.has_link()
         && let Some(podman) = setup::cdi_devices::find_podman_network_dirs(ctx)
     {
-        podman.warn_if_not_mirrored(ctx, name);
+        podman.warn_if_network_unavailable_in_podman(ctx, name);
     }
 
     firewall_check::warn_if_network_blocked(ctx, name, spec);
     // Hosts that share a store without being in a fabric have no tunnels between their gateways.
-    let is_in_fabric = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
-    if spec.is_managed() && !is_in_fabric && ctx.records.has_other_hosts_records() {
+    let is_in_fabric = spec.tenant.is_some() && ctx.local_fabric_overlay_config().is_some();
+    if spec.is_managed() && !is_in_fabric && ctx.records.is_store_assumed_to_have_all_hosts() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the \
              containers of the others"
@@ -229,7 +238,11 @@ fn sync_cdi_and_warn_of_network_problems(
 
 /// Fails if an attachment has an address in the network, because existing attachments would not get
 /// the network's new `feature`.
-fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Result<()> {
+fn require_network_has_no_attachments(
+    ctx: &Context,
+    name: &NetworkName,
+    feature: &str,
+) -> Result<()> {
     let used_addresses = ctx.registry()?.used_addresses(Some(name))?;
     let Some((_, ip, _)) =
         used_addresses.iter().find(|(.., address_record)| address_record.owner.is_some())
@@ -302,7 +315,7 @@ pub fn reclaim_and_check_gateway_ips(
             }
         })?;
     }
-    vlan_gateway::reject_addresses_of_machines(ctx, name, spec, ips)
+    vlan_gateway::reject_router_ips_used_in_vlan(ctx, name, spec, ips)
 }
 
 /// Fails if `bridge` exists but is not a bridge, because no container could be attached to the
@@ -362,7 +375,7 @@ pub fn list_unregistered(ctx: &Context) -> Result<BTreeSet<NetworkName>> {
     let attachments = registry.read_all_hosts_records()?.attachments.records;
     let mut names: BTreeSet<_> =
         attachments.into_iter().filter_map(|record| record.network).collect();
-    for (name, _) in registry.readable_networks()? {
+    for (name, _) in registry.list_decodable_networks()? {
         names.remove(&name);
     }
     Ok(names)

@@ -91,7 +91,7 @@ impl BackendsByFrontend {
     }
 
     /// Returns the routes that make the router answer ARP for the IPv4 service addresses.
-    pub fn service_address_routes(&self) -> BTreeSet<NetnsConfigObject> {
+    pub fn build_proxy_arp_routes_for_services(&self) -> BTreeSet<NetnsConfigObject> {
         self.0.keys().filter_map(|frontend| frontend.proxy_arp_route()).collect()
     }
 
@@ -127,7 +127,7 @@ fn build_frontend_elements(
 
     for (position, (target, owner)) in (0..).zip(backends) {
         let [(address_map, address_key), (owner_map, owner_key)] =
-            frontend.backend_slot_keys(position);
+            frontend.backend_map_keys_at_position(position);
         let mut address = vec![NftValue::Address(target.ip())];
         if frontend.is_published_port() {
             address.push(NftValue::Port(target.port()));

@@ -133,7 +133,7 @@ impl Frontend {
         (self.nft_maps().backend_count_map(), self.map_key())
     }
 
-    pub fn backend_slot_keys(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
+    pub fn backend_map_keys_at_position(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
         let key = [self.map_key(), vec![NftValue::Number(position)]].concat();
         let maps = self.nft_maps();
         [(maps.backend_address_map(), key.clone()), (maps.backend_owner_map(), key)]

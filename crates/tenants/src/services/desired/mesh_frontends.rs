@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::frontends::BackendsByFrontend;
 use super::maps::{BackendOwnerHash, Frontend};
 use crate::mesh::services::{MeshBackend, MeshServices};
-use crate::ports::desired::{build_direct_forwards, to_l4_protocol};
+use crate::ports::desired::{build_forwards_to_container_ips, to_l4_protocol};
 use netpipe_spec::{PortProtocol, TenantName};
 use netpipe_sys::firewall::IpFamily;
 
@@ -21,7 +21,7 @@ impl MeshBackend {
         };
 
         let mut targets = Vec::from_iter(self.services.iter().filter_map(target));
-        for forward in build_direct_forwards(&self.ports, &self.addresses) {
+        for forward in build_forwards_to_container_ips(&self.ports, &self.addresses) {
             let family = IpFamily::from_ip(forward.to.ip());
             let frontend = Frontend::FabricPort(family, forward.transport, forward.port);
             targets.push((frontend, forward.to));

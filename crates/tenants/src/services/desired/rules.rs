@@ -38,7 +38,7 @@ pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
 
     let base = |name, hook, priority| NftChain {
         is_nat: true,
-        ..NftChain::new_base(name, hook, priority, Vec::new())
+        ..NftChain::new_filter_base_chain(name, hook, priority, Vec::new())
     };
     let choose = base(BACKEND_SELECTION_CHAIN, NfHook::Prerouting, DSTNAT_PRIORITY);
     let hairpin = base(HAIRPIN_SNAT_CHAIN, NfHook::Postrouting, SRCNAT_PRIORITY);

@@ -79,17 +79,21 @@ fn only_the_flows_of_a_backend_that_has_left_are_stale() {
         [(sample_socket_address(254, 80), 80), (sample_socket_address(99, 53), 5353)]
     {
         let is_stale = [1, 2, 3].map(|last| {
-            stale.contains_flow(L4Protocol::Udp, destination, sample_socket_address(last, port))
+            stale.includes_conntrack_flow(
+                L4Protocol::Udp,
+                destination,
+                sample_socket_address(last, port),
+            )
         });
         assert_eq!(is_stale, [true, false, false]);
     }
     // Flows of another protocol, and flows addressed to the backend directly, are not affected.
-    assert!(!stale.contains_flow(
+    assert!(!stale.includes_conntrack_flow(
         L4Protocol::Tcp,
         sample_socket_address(99, 53),
         sample_socket_address(1, 5353)
     ));
-    assert!(!stale.contains_flow(
+    assert!(!stale.includes_conntrack_flow(
         L4Protocol::Udp,
         sample_socket_address(1, 80),
         sample_socket_address(1, 80)
@@ -98,7 +102,7 @@ fn only_the_flows_of_a_backend_that_has_left_are_stale() {
 
 #[test]
 fn untranslated_flows_are_stale_when_the_first_backend_comes() {
-    assert!(stale_flows_after_change(&[], &[1]).contains_flow(
+    assert!(stale_flows_after_change(&[], &[1]).includes_conntrack_flow(
         L4Protocol::Udp,
         sample_socket_address(254, 80),
         sample_socket_address(254, 80)

@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
-use crate::apply::attachment_decision::{choose_mode, gives_up_ports};
+use crate::apply::attachment_decision::{choose_attachment_change_mode, gives_up_ports};
 use crate::apply::attachment_plan::{group_by_target, match_requests_to_records};
 use crate::apply::link_lookup::file_item_to_attach_request;
 use crate::apply::prune::PruneSet;
@@ -40,7 +40,7 @@ pub(super) fn check_networks_and_ports(
     problems: &mut FileProblems,
 ) -> Result<()> {
     let requested = list_requested_attachments(host_records, problems);
-    let port_owners = list_remaining_port_owners(host_records, to_prune, &requested)?;
+    let port_owners = list_attachments_keeping_their_ports(host_records, to_prune, &requested)?;
     let published = PublishedPorts::new(&port_owners);
     let networks = host_records.networks_after_apply();
     let future_host_ips = collect_bridge_tunnel_and_nat_ips(host_records.topology);
@@ -50,11 +50,11 @@ pub(super) fn check_networks_and_ports(
     let mut earlier_ports = PortIndex::default();
     for attachment in &requested {
         let result = check_request_fits_network(host_records.ctx, &attachment.request, &networks)
-            .and(claim_ports_in_file(attachment, &mut earlier_ports))
+            .and(add_ports_rejecting_duplicates_in_file(attachment, &mut earlier_ports))
             .and_then(|()| {
                 reject_ports_in_use(host_records, attachment, &published, &future_host_ips)
             });
-        problems.ok_or_add(attachment.item.position, &attachment.item.path, result);
+        problems.ok_or_record_problem(attachment.item.position, &attachment.item.path, result);
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ impl<'s> RequestedAttachment<'s> {
         record: Option<&'s AttachmentRecord>,
     ) -> Self {
         if let Some(record) = record {
-            let mode = choose_mode(host_records, &request, record);
+            let mode = choose_attachment_change_mode(host_records, &request, record);
             request.config.services = decision::choose_services(&request, record, mode);
         }
 
@@ -159,7 +159,7 @@ fn network_name_of_request(
 
 /// Returns the existing attachments that keep their published ports. An attachment that the file
 /// replaces is omitted, because it will have only the file's ports.
-fn list_remaining_port_owners(
+fn list_attachments_keeping_their_ports(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
     requested: &[RequestedAttachment<'_>],
@@ -184,7 +184,7 @@ fn list_remaining_port_owners(
         // crash or by a removed container, because an attach frees those ports.
         if !loses_ports
             && !record.is_unfinished()
-            && !address::is_owner_gone(host_records.ctx, &record.owner)?
+            && !address::is_owning_attachment_gone(host_records.ctx, &record.owner)?
         {
             port_owners.push(record);
         }
@@ -236,7 +236,7 @@ fn check_request_fits_network(
 
 /// Adds the attachment's ports to those of the `earlier` attachments of the file. Leaves out and
 /// rejects a host port that one of them publishes too, unless the two may share it.
-fn claim_ports_in_file<'a, 's>(
+fn add_ports_rejecting_duplicates_in_file<'a, 's>(
     attachment: &'a RequestedAttachment<'s>,
     earlier: &mut PortIndex<&'a RequestedAttachment<'s>>,
 ) -> Result<()> {
@@ -281,7 +281,7 @@ fn reject_ports_in_use(
 
     // Check this host's other attachments first. Ports that the attachment has already need no
     // check.
-    let new_ports = list_new_ports(attachment);
+    let new_ports = list_newly_published_ports(attachment);
     let own_id = attachment.record.map(|record| &record.owner);
     published.reject_ports_of_others(ctx, own_id, &new_ports, service)?;
 
@@ -294,10 +294,10 @@ fn reject_ports_in_use(
 
 /// Returns the requested ports, except those that the attachment already publishes for the same
 /// service.
-fn list_new_ports(attachment: &RequestedAttachment<'_>) -> Vec<PortMapping> {
+fn list_newly_published_ports(attachment: &RequestedAttachment<'_>) -> Vec<PortMapping> {
     let mut ports = attachment.request.publish.clone();
     if let Some(record) = attachment.record
-        && record.published_ports_service_id() == attachment.service
+        && record.id_of_service_owning_published_ports() == attachment.service
     {
         let recorded: HashSet<&PortMapping> = record.publish.iter().collect();
         ports.retain(|port| !recorded.contains(port));

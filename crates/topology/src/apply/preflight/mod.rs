@@ -64,13 +64,14 @@ pub fn resolve_and_validate(
     if !topology.tunnels.is_empty() {
         let _snapshot = ctx.records.take_snapshot()?;
         for item in &mut topology.tunnels {
-            item.spec = netpipe_host::tunnel::hosts::resolve_named_addresses(ctx, &item.spec)?;
+            item.spec =
+                netpipe_host::tunnel::hosts::update_request_to_current_host_ips(ctx, &item.spec)?;
         }
     }
-    resolve_with_literal_peers(ctx, topology, options)
+    resolve_topology_keeping_peer_ips(ctx, topology, options)
 }
 
-fn resolve_with_literal_peers(
+fn resolve_topology_keeping_peer_ips(
     ctx: &Context,
     topology: Topology,
     options: &ApplyOptions,
@@ -108,12 +109,12 @@ fn resolve_with_literal_peers(
 }
 
 /// Resolves a topology that comes from no file, and reports only its first problem.
-pub(crate) fn resolve_single_object(
+pub(crate) fn resolve_fileless_topology(
     ctx: &Context,
     topology: Topology,
     options: &ApplyOptions,
 ) -> Result<ResolvedTopology> {
-    resolve_with_literal_peers(ctx, topology, options)?.map_err(|problems| {
+    resolve_topology_keeping_peer_ips(ctx, topology, options)?.map_err(|problems| {
         let first = problems.into_sorted().into_iter().next();
         first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
     })
@@ -152,7 +153,7 @@ fn complete_networks_and_check(
     topology.networks =
         networks::fill_in_subnets_vlans_and_gateways(&host_records, &to_prune, &mut problems);
 
-    check_tunnels_close_no_loop(ctx, topology, &resolved.known_networks, &mut problems);
+    check_tunnels_create_no_layer2_loop(ctx, topology, &resolved.known_networks, &mut problems);
 
     // A snapshot includes the topology, so the completed networks need a new snapshot.
     let host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
@@ -161,7 +162,7 @@ fn complete_networks_and_check(
 }
 
 /// Checks the file's tunnels against the VLANs that it gives to the fabric.
-fn check_tunnels_close_no_loop(
+fn check_tunnels_create_no_layer2_loop(
     ctx: &Context,
     topology: &Topology,
     stored: &BTreeMap<NetworkName, NetworkSpec>,
@@ -169,8 +170,10 @@ fn check_tunnels_close_no_loop(
 ) {
     let networks = topology.networks.iter();
     let mut networks = Vec::from_iter(networks.map(|item| (&item.name, &item.request.spec)));
-    networks.retain(|(name, spec)| recorded_loops::enters_fabric(stored.get(*name), spec));
-    if networks.is_empty() || ctx.fabric_overlay().is_none() {
+    networks.retain(|(name, spec)| {
+        recorded_loops::change_puts_new_vlan_on_fabric(stored.get(*name), spec)
+    });
+    if networks.is_empty() || ctx.local_fabric_overlay_config().is_none() {
         return;
     }
     for item in &topology.tunnels {
@@ -178,8 +181,13 @@ fn check_tunnels_close_no_loop(
         let Some(record) = netpipe_host::tunnel::predict_record(ctx, &item.spec) else {
             continue;
         };
-        let result = recorded_loops::check_tunnel_beside_networks(ctx, record, &networks);
-        problems.ok_or_add(item.position, &format!("tunnels.{}", item.spec.name), result);
+        let result =
+            recorded_loops::reject_tunnel_loop_with_planned_networks(ctx, record, &networks);
+        problems.ok_or_record_problem(
+            item.position,
+            &format!("tunnels.{}", item.spec.name),
+            result,
+        );
     }
 }
 
@@ -230,7 +238,7 @@ fn require_name_for_prune(topology: &Topology, options: &ApplyOptions) -> Result
 fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topology> {
     let links = links::list(&mut ctx.open_host_netlink()?)?;
     for link in &links {
-        ctx.records.link_names.insert_link(link);
+        ctx.records.link_names.insert_link_altnames_into_cache(link);
     }
 
     if links.iter().all(|link| link.altnames.is_empty()) {

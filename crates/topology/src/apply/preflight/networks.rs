@@ -42,7 +42,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
 ) -> Vec<NetworkItem> {
     let mut items = host_records.topology.networks.clone();
     for item in &mut items {
-        keep_omitted_options(host_records, item);
+        fill_omitted_options_from_record(host_records, item);
     }
     copy_exit_to_tenant_specs(&mut items, problems);
     let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
@@ -64,7 +64,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
         // later networks avoid what was chosen for it.
         let result = complete_and_check_spec(host_records, to_prune, item, &known_networks);
         if let Some(spec) =
-            problems.ok_or_add(item.position, &format!("networks.{}", item.name), result)
+            problems.ok_or_record_problem(item.position, &format!("networks.{}", item.name), result)
         {
             known_networks.retain(|(name, _)| *name != item.name);
             known_networks.push(spec_to_named_network_record(item.name.clone(), spec.clone()));
@@ -80,7 +80,10 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
 
 /// Completes a request that resets nothing with the options of the network that it may change. A
 /// request that takes the network out of its tenant defines it anew.
-fn keep_omitted_options(host_records: &HostRecordsSnapshot<'_>, item: &mut NetworkItem) {
+fn fill_omitted_options_from_record(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &mut NetworkItem,
+) {
     let Some(record) = host_records.find_network(&item.name) else {
         return;
     };
@@ -94,7 +97,7 @@ fn keep_omitted_options(host_records: &HostRecordsSnapshot<'_>, item: &mut Netwo
     let keeps_tenant = record.spec.tenant.is_none() || record.spec.tenant == request.spec.tenant;
 
     if request.is_partial || (may_change && keeps_tenant && !resets_options) {
-        request.spec = request.spec.merged_over(&record.spec);
+        request.spec = request.spec.with_omitted_options_from_recorded(&record.spec);
     }
 }
 
@@ -137,10 +140,10 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
         exit.link() == Some(link.name)
             || link.addresses.iter().any(|address| exit.addresses().contains(&address.ip()))
     };
-    // The first test finds a tunnel that is a bridge port. `list_bridge_and_tunnel_uses` lists such
+    // The first test finds a tunnel that is a bridge port. `list_bridge_and_tunnel_vlans_and_ips` lists such
     // a tunnel under its bridge's name.
     topology.tunnels.iter().any(|tunnel| exit.link() == Some(&tunnel.spec.name))
-        || list_bridge_and_tunnel_uses(topology).iter().any(is_exit)
+        || list_bridge_and_tunnel_vlans_and_ips(topology).iter().any(is_exit)
 }
 
 /// Wraps `spec` in a record that has nothing else, so that it can stand in a list of existing
@@ -193,13 +196,13 @@ impl HostLinkUse<'_> {
             subnets: self.addresses,
             ..NetworkSpec::default()
         };
-        spec_to_named_network_record(NetworkName::for_host_addresses(self.name), spec)
+        spec_to_named_network_record(NetworkName::address_space_name_for_host_ips(self.name), spec)
     }
 }
 
 /// Returns what the file's bridges and tunnels put on the host's links. A tunnel that is a bridge
 /// port counts for its bridge.
-fn list_bridge_and_tunnel_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
+fn list_bridge_and_tunnel_vlans_and_ips(topology: &Topology) -> Vec<HostLinkUse<'_>> {
     let bridges = topology.bridges.iter().map(|item| HostLinkUse {
         name: &item.name,
         vlan: None,
@@ -231,7 +234,7 @@ fn placeholder_networks_for_links(
     topology: &Topology,
     request: &NetworkRequest,
 ) -> Vec<NamedNetworkRecord> {
-    let mut link_uses = list_bridge_and_tunnel_uses(topology);
+    let mut link_uses = list_bridge_and_tunnel_vlans_and_ips(topology);
     if request.auto_vlan {
         link_uses.extend(list_attachment_vlan_uses(topology));
     } else {
@@ -332,20 +335,26 @@ fn check_spec(
 
     if can_check_in_full {
         check_ownership_allows_change(host_records, name, record, &desired)?;
-        return check_members_can_follow_edit(host_records, to_prune, name, record, &desired);
+        return check_attachments_tolerate_network_edit(
+            host_records,
+            to_prune,
+            name,
+            record,
+            &desired,
+        );
     }
 
     // Check an unmanaged network's attachments now too. Otherwise the file's own attachments would
     // leave the network first, and the network's change could then fail.
     if !is_managed && check_ownership_allows_change(host_records, name, record, &desired).is_ok() {
-        check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
+        check_attachments_tolerate_network_edit(host_records, to_prune, name, record, &desired)?;
     }
     Ok(())
 }
 
 /// Rejects a network change that the network's attachments could not follow. Attachments that the
 /// file moves or prunes are not considered.
-fn check_members_can_follow_edit(
+fn check_attachments_tolerate_network_edit(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
     name: &NetworkName,
@@ -369,7 +378,7 @@ fn check_members_can_follow_edit(
     // Check the addresses in use only if none of them may still be freed. Moving or pruning
     // attachments frees addresses, and a managed network can reclaim them from stopped containers.
     if leaving_members.is_empty() && !record.spec.is_managed() {
-        ctx.registry()?.require_addresses_in_subnets(name, desired, &released)?;
+        ctx.registry()?.require_used_addresses_in_subnets(name, desired, &released)?;
         network_update::reclaim_and_check_new_gateway_ips(ctx, name, &record.spec, desired)?;
     }
     Ok(())
@@ -387,7 +396,7 @@ fn use_bridge_ip_as_gateway_or_reject(
     request: &mut NetworkRequest,
 ) -> Result<()> {
     let spec = &mut request.spec;
-    for link in list_bridge_and_tunnel_uses(topology) {
+    for link in list_bridge_and_tunnel_vlans_and_ips(topology) {
         for address in &link.addresses {
             let Some((subnet, _)) =
                 allocation::first_overlapping_subnets(&spec.subnets, &[*address])
