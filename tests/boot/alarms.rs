@@ -49,7 +49,7 @@ impl Progress {
 }
 
 #[test]
-fn ordinary_work_raises_none() {
+fn status_raises_no_alarm_during_ordinary_work() {
     let seed = setting("NETPIPE_TEST_SEED").unwrap_or(1);
     let least = setting("NETPIPE_TEST_ROUNDS").unwrap_or(60);
     eprintln!("NETPIPE_TEST_SEED={seed}");

@@ -58,7 +58,7 @@ fn the_next_agent_gets_the_sockets_of_published_ports() {
 }
 
 #[test]
-fn a_start_waits_for_a_store_that_has_just_gone() {
+fn container_start_waits_for_a_briefly_unavailable_store() {
     let machine = manager();
     let docker = "docker run --rm --network shop busybox ping -c 1 -w 9 10.9.0.1";
     let podman = "podman run --rm --cap-add NET_RAW --network none --device netpipe/net=shop busybox ping -c 1 -w 9 10.9.0.1";
@@ -81,7 +81,7 @@ fn a_start_waits_for_a_store_that_has_just_gone() {
 }
 
 #[test]
-fn discovery_answers_what_the_former_agent_was_asked() {
+fn next_agent_answers_pending_discovery_requests() {
     let machine = manager();
     machine.sh("docker run -d --name proxy --network shop -l netpipe.discovery=true busybox");
     machine.until(&format!("test {KEPT} = 2"));

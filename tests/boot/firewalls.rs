@@ -90,13 +90,13 @@ fn beside(start: &str, reload: &str, expected: [usize; 3]) {
 }
 
 #[test]
-fn ufw() {
+fn printed_rules_let_traffic_through_ufw() {
     beside("ufw --force enable; systemctl enable ufw", "ufw reload", [1, 1, 0]);
 }
 
 /// ufw fails if another program holds the xtables lock.
 #[test]
-fn ufw_on_the_legacy_tables() {
+fn printed_rules_let_traffic_through_ufw_on_legacy_iptables() {
     let start = "for program in iptables ip6tables; do
             update-alternatives --set $program /usr/sbin/$program-legacy
         done
@@ -105,14 +105,14 @@ fn ufw_on_the_legacy_tables() {
 }
 
 #[test]
-fn firewalld() {
+fn printed_rules_let_traffic_through_firewalld() {
     let start = "systemctl enable --now firewalld; firewall-cmd --state";
     // The zone that the bridge joins lets in what comes from the route.
     beside(start, "firewall-cmd --reload", [2, 1, 1]);
 }
 
 #[test]
-fn nftables() {
+fn printed_rules_let_traffic_through_nftables() {
     let start = "systemctl enable --now nftables; systemctl restart docker";
     beside(start, "systemctl reload nftables", [2, 1, 2]);
 }
@@ -143,13 +143,13 @@ fn a_tenant_beside(start: &str, reload: &str) {
 }
 
 #[test]
-fn a_tenant_beside_ufw() {
+fn tenant_works_beside_ufw_and_obeys_its_drop_rule() {
     let start = "ufw default reject routed; ufw route deny to 10.4.0.2; ufw --force enable";
     a_tenant_beside(start, "ufw reload");
 }
 
 #[test]
-fn a_tenant_beside_firewalld() {
+fn tenant_works_beside_firewalld_and_obeys_its_drop_rule() {
     let start = "systemctl start firewalld; firewall-cmd --permanent --new-policy=own
         for it in --add-{in,e}gress-zone=ANY --add-rich-rule='rule family=ipv4 destination address=10.4.0.2 drop'; do
           firewall-cmd --permanent --policy=own \"$it\"; done; firewall-cmd --reload";
@@ -157,7 +157,7 @@ fn a_tenant_beside_firewalld() {
 }
 
 #[test]
-fn a_tenant_beside_nftables() {
+fn tenant_works_beside_nftables_and_obeys_its_drop_rule() {
     let start = "sed -i '/established,related/a ip daddr 10.4.0.2 drop' /etc/nftables.conf
         systemctl start nftables; systemctl restart docker";
     a_tenant_beside(start, "systemctl reload nftables");

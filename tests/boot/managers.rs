@@ -72,12 +72,12 @@ fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing,
 }
 
 #[test]
-fn networkd_with_a_static_address() {
+fn take_address_works_beside_networkd_with_a_static_address() {
     ignored_and_then_followed(NetworkConfigTool::Networkd, Addressing::Static, "systemd-networkd");
 }
 
 #[test]
-fn network_manager_with_a_lease() {
+fn take_address_works_beside_network_manager_with_dhcp() {
     ignored_and_then_followed(
         NetworkConfigTool::NetworkManager,
         Addressing::Dhcp,
@@ -86,12 +86,12 @@ fn network_manager_with_a_lease() {
 }
 
 #[test]
-fn ifupdown_with_a_static_address() {
+fn take_address_works_beside_ifupdown_with_a_static_address() {
     ignored_and_then_followed(NetworkConfigTool::Ifupdown, Addressing::Static, "ifupdown");
 }
 
 #[test]
-fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() {
+fn host_is_reachable_after_lease_expiry_and_with_dhcp_on_the_bridge() {
     let machine = machine(NetworkConfigTool::Networkd, Addressing::Dhcp);
     let file = "{version: 1, bridges: {br0: {port: [{name: eth0, take-address: true}]}}}";
     machine.write("/root/lan.yaml", file);
@@ -112,7 +112,7 @@ fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() 
 }
 
 #[test]
-fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
+fn bridge_add_warns_about_a_networkd_file_that_matches_every_link() {
     let machine = machine(NetworkConfigTool::Networkd, Addressing::Static);
     let file = "/etc/systemd/network/99-all.network";
     machine.write(file, "[Match]\nType=ether bridge\nName=!docker0\n[Network]\nDHCP=yes\n");

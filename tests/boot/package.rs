@@ -111,7 +111,7 @@ fn nothing_runs(machine: &Machine) {
 }
 
 #[test]
-fn it_is_upgraded_removed_and_purged_beside_running_containers() {
+fn package_is_upgraded_removed_and_purged_beside_running_containers() {
     let machine = with_old_package();
     start_containers(&machine);
     loses_no_packet(&machine, || {

@@ -189,7 +189,7 @@ fn a_member_starts_first_and_stops_last() {
 }
 
 #[test]
-fn without_systemd_setup_says_what_to_run() {
+fn without_systemd_setup_prints_the_command_to_run() {
     let machine = Machine::start();
     let setup = "unshare --mount sh -c 'mount -t tmpfs none /run/systemd && netpipe setup'";
     machine
@@ -210,7 +210,7 @@ fn status_names_a_stopped_dns_server_and_its_remedy_works() {
 }
 
 #[test]
-fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
+fn queries_wait_for_the_next_dns_server_and_undo_restores_dockers_dns() {
     let machine = with_a_container();
     // Docker does not know this name.
     let ask = "docker exec web nslookup -type=a -timeout=90 -retry=1 web.netpipe.internal | grep 'Address: 10.2.0.'";

@@ -30,7 +30,7 @@ async fn tamper(data: &Path) {
 }
 
 #[tokio::test]
-async fn the_leader_finds_it_and_nothing_more_is_written() {
+async fn leader_detects_a_diverged_member_and_writes_stop() {
     let mut cluster = Cluster::new(3);
     cluster.flags.push("--corrupt-check-time=100ms".into());
     cluster.start_all();
@@ -64,7 +64,7 @@ async fn the_leader_finds_it_and_nothing_more_is_written() {
 }
 
 #[tokio::test]
-async fn members_that_are_alike_work_on() {
+async fn consistent_members_pass_the_corruption_checks() {
     let mut cluster = Cluster::new(3);
     let flags = ["--corrupt-check-time=10ms", "--initial-corrupt-check"];
     cluster.flags.extend(flags.map(Into::into));

@@ -67,7 +67,7 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
 }
 
 #[tokio::test]
-async fn reads_go_on_where_most_disks_are_full() {
+async fn reads_continue_when_most_disks_are_full() {
     let mut cluster = Cluster::new(3);
     cluster.members.iter_mut().for_each(shrink);
     cluster.start_all();
@@ -92,7 +92,7 @@ async fn reads_go_on_where_most_disks_are_full() {
 }
 
 #[tokio::test]
-async fn a_member_with_a_full_disk_holds_nobody_up() {
+async fn member_with_a_full_disk_does_not_block_the_cluster() {
     let mut cluster = Cluster::new(3);
     cluster.members.iter_mut().for_each(shrink);
     cluster.start_all();

@@ -75,7 +75,7 @@ fn led<T>(message: T, needs_leader: bool) -> Request<T> {
 }
 
 #[tokio::test]
-async fn clients_never_take_the_last_descriptors() {
+async fn clients_cannot_exhaust_the_file_descriptors() {
     let mut cluster = Cluster::new(1);
     cluster.members[0].prefix = ["prlimit", "--nofile=300"].map(Into::into).into();
     cluster.start_all();
@@ -92,7 +92,7 @@ async fn clients_never_take_the_last_descriptors() {
 }
 
 #[tokio::test]
-async fn handshakes_that_never_end_hold_up_nobody() {
+async fn stalled_tls_handshakes_do_not_block_other_clients() {
     // The test itself needs as many file descriptors.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
@@ -155,7 +155,7 @@ async fn streams_that_need_a_leader_end_without_one() {
 }
 
 #[tokio::test]
-async fn the_data_of_etcd_is_not_taken_for_none() {
+async fn etcd_data_directory_is_refused_with_a_hint() {
     let mut cluster = Cluster::new(1);
     let data = cluster.members[0].data.clone();
     std::fs::create_dir_all(data.join("member/snap")).unwrap();
@@ -189,7 +189,7 @@ async fn metrics_and_health_have_a_port_of_their_own() {
 }
 
 #[tokio::test]
-async fn nonsense_is_refused_and_others_go_on() {
+async fn malformed_requests_are_refused_without_affecting_other_clients() {
     let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     let mut kv = KvClient::new(connected(url).await);
@@ -218,7 +218,7 @@ async fn nonsense_is_refused_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn fields_that_are_not_known_are_left_out() {
+async fn unknown_protobuf_fields_are_ignored() {
     let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     // The key `k`, and an unknown field 15.
@@ -236,7 +236,7 @@ async fn fields_that_are_not_known_are_left_out() {
 }
 
 #[tokio::test]
-async fn ten_thousand_idle_connections_are_in_nobodys_way() {
+async fn ten_thousand_idle_connections_do_not_block_a_client() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let cluster = Cluster::start_new(1).await;
@@ -249,7 +249,7 @@ async fn ten_thousand_idle_connections_are_in_nobodys_way() {
 }
 
 #[tokio::test]
-async fn who_does_not_read_his_watch_holds_up_nobody() {
+async fn unread_watch_does_not_block_other_clients() {
     const CHANGES: usize = 12;
     let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
@@ -272,7 +272,7 @@ async fn who_does_not_read_his_watch_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn a_flag_has_an_effect_or_is_said_to_have_none() {
+async fn flag_takes_effect_or_is_logged_as_ignored() {
     let mut cluster = Cluster::new(1);
     let member = &mut cluster.members[0];
     member.start(|command| {

@@ -14,7 +14,7 @@ use crate::checkout;
 use crate::support::{Cluster, until};
 
 #[tokio::test]
-async fn one_three_and_five_members_begin_a_cluster() {
+async fn clusters_of_one_three_and_five_members_start() {
     for count in [1, 3, 5] {
         let cluster = Cluster::start_new(count).await;
         for (number, member) in cluster.members.iter().enumerate() {
@@ -73,7 +73,7 @@ async fn no_acknowledged_write_is_lost_with_its_leader() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_told_to_end_hands_over() {
+async fn terminated_leader_transfers_leadership() {
     let mut cluster = Cluster::new(3);
     cluster.flags = ["--heartbeat-interval=100", "--election-timeout=10000"].map(Into::into).into();
     cluster.start_all();
@@ -133,7 +133,7 @@ async fn a_restart_keeps_everything() {
 }
 
 #[tokio::test]
-async fn every_member_tells_what_is_left_of_a_lease() {
+async fn every_member_reports_a_leases_remaining_ttl() {
     let cluster = Cluster::start_new(3).await;
     let granted = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
     cluster.members[0].lease_client().lease_grant(granted).await.unwrap();
@@ -150,7 +150,7 @@ async fn every_member_tells_what_is_left_of_a_lease() {
 }
 
 #[tokio::test]
-async fn what_is_older_than_is_to_be_kept_is_compacted() {
+async fn revisions_older_than_the_retention_are_compacted() {
     let mut cluster = Cluster::new(3);
     cluster.flags.push("--auto-compaction-retention=1s".into());
     cluster.start_all();
@@ -168,7 +168,7 @@ async fn what_is_older_than_is_to_be_kept_is_compacted() {
 }
 
 #[tokio::test]
-async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
+async fn foreign_member_garbage_frames_and_another_members_data_are_refused() {
     let mut cluster = Cluster::start_new(1).await;
     let peer = cluster.members[0].peer.clone();
     let mut other = Cluster::new(1);
@@ -201,7 +201,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
 }
 
 #[tokio::test]
-async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
+async fn embedded_store_converts_to_a_member_and_back() {
     use netpipe_store::{Kv as _, LocalKv};
     let state = tempdir().unwrap();
     LocalKv::open(state.path()).unwrap().put(b"local", b"1").unwrap();
@@ -250,7 +250,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
 }
 
 #[tokio::test]
-async fn systemd_hears_of_it_and_its_data_is_its_own() {
+async fn member_notifies_systemd_and_protects_its_data_directory() {
     use std::os::unix::fs::PermissionsExt as _;
     let mut cluster = Cluster::new(1);
     let path = cluster.path("notify");
@@ -281,7 +281,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
 }
 
 #[tokio::test]
-async fn a_log_on_a_disk_of_its_own_is_found_or_missed() {
+async fn separate_wal_dir_is_remembered_and_reported_when_missing() {
     let mut cluster = Cluster::new(1);
     let disk = cluster.path("disk");
     let flag = format!("--wal-dir={}", disk.display());
@@ -303,7 +303,7 @@ async fn a_log_on_a_disk_of_its_own_is_found_or_missed() {
 }
 
 #[test]
-fn a_server_that_is_refused_leaves_the_store_of_its_host() {
+fn refused_server_start_keeps_the_hosts_embedded_store() {
     use netpipe_store::{Kv as _, LocalKv};
     let state = tempdir().unwrap();
     let store = LocalKv::open(state.path()).unwrap();

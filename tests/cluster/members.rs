@@ -36,7 +36,7 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
 }
 
 #[tokio::test]
-async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
+async fn member_that_lost_its_data_rejoins_with_a_new_id_from_a_snapshot() {
     let mut cluster = Cluster::new(3);
     cluster.flags.extend(["--snapshot-count=20".into(), "--snapshot-catchup-entries=5".into()]);
     cluster.start_all();
@@ -84,7 +84,7 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_member_that_was_removed_ends() {
+async fn removed_member_exits() {
     let mut cluster = Cluster::start_with_fast_elections().await;
     let leader = cluster.leader().await;
     let gone = (leader + 1) % 3;
@@ -113,7 +113,7 @@ async fn a_member_that_was_removed_ends() {
 }
 
 #[tokio::test]
-async fn the_lead_moves_where_it_is_wanted() {
+async fn move_leader_transfers_leadership_to_the_requested_member() {
     let cluster = Cluster::start_new(3).await;
     let leader = cluster.leader().await;
     let to = (leader + 1) % 3;

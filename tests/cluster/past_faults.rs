@@ -98,7 +98,7 @@ async fn written(member: &Member, more: i64) {
 
 /// 13766: the state was written without its applied index.
 #[tokio::test]
-async fn a_crash_under_load_leaves_members_alike() {
+async fn crash_under_load_leaves_members_consistent() {
     let mut cluster = Cluster::start_new(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -115,7 +115,7 @@ async fn a_crash_under_load_leaves_members_alike() {
 
 /// 14370: a single member acknowledged a write before it was on disk.
 #[tokio::test]
-async fn one_member_keeps_what_it_acknowledged() {
+async fn single_member_keeps_acknowledged_writes_after_a_crash() {
     let mut cluster = Cluster::start_new(1).await;
     for _ in 0..3 {
         let writers = load(&cluster.members[0], 8, 1);
@@ -147,7 +147,7 @@ async fn as_root<T>(member: &Member, message: T) -> Request<T> {
 
 /// 14571: members disagreed about permissions after authentication was enabled.
 #[tokio::test]
-async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
+async fn member_that_missed_auth_enable_requires_authentication_too() {
     let mut cluster = Cluster::start_new(3).await;
     let away = (cluster.leader().await + 1) % 3;
     cluster.members[away].kill();
@@ -198,7 +198,7 @@ async fn a_crash_during_defragmentation_loses_nothing() {
 
 /// The state is too large to be copied in one commit.
 #[tokio::test]
-async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
+async fn defragmentation_keeps_all_keys_and_reclaims_space() {
     let cluster = Cluster::start_new(1).await;
     let (member, value) = (&cluster.members[0], "v".repeat(250_000));
     for number in 0..40 {
@@ -215,7 +215,7 @@ async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
 
 /// 15220: a progress notification arrived before the events that it covered.
 #[tokio::test]
-async fn progress_is_told_behind_the_events() {
+async fn progress_notification_never_precedes_its_events() {
     let mut cluster = Cluster::start_new(1).await;
     let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     let writers = load(&cluster.members[0], 8, 1);
@@ -241,7 +241,7 @@ async fn progress_is_told_behind_the_events() {
 
 /// 15247: a returning leader revoked leases that were renewed at its successor.
 #[tokio::test]
-async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
+async fn returning_leader_does_not_revoke_a_renewed_lease() {
     let cluster = Cluster::start_with_fast_elections().await;
     let old = cluster.leader().await;
     let here = &cluster.members[(old + 1) % 3];
@@ -277,7 +277,7 @@ async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
 
 /// 15271: a lagging member that got a snapshot sent a watch events from before its start.
 #[tokio::test]
-async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
+async fn watch_on_a_lagging_member_gets_no_events_before_its_start() {
     let mut cluster = Cluster::new(3);
     cluster.flags.extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();
@@ -298,7 +298,7 @@ async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
 
 /// 17247: a transaction's events arrived twice.
 #[tokio::test]
-async fn a_transaction_tells_each_event_once() {
+async fn transaction_emits_each_event_once() {
     let cluster = Cluster::start_new(1).await;
     let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     txn(&cluster.members[0], vec![put_op("a"), put_op("b")]).await.unwrap();
@@ -337,7 +337,7 @@ async fn a_crash_after_a_compaction_keeps_the_revision() {
 
 /// 18089, 19179: a watch from the compacted revision missed a deletion at that revision.
 #[tokio::test]
-async fn a_watch_from_the_compacted_revision_sees_what_was_deleted_there() {
+async fn watch_from_the_compacted_revision_sees_its_deletion() {
     let cluster = Cluster::start_new(1).await;
     let member = &cluster.members[0];
     member.put("a", "v").await.unwrap();
@@ -352,7 +352,7 @@ async fn a_watch_from_the_compacted_revision_sees_what_was_deleted_there() {
 
 /// 18667: a transaction that read a compacted revision was half applied.
 #[tokio::test]
-async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
+async fn transaction_that_reads_a_compacted_revision_changes_nothing() {
     let cluster = Cluster::start_new(3).await;
     let member = &cluster.members[0];
     member.put("a", "v").await.unwrap();
@@ -369,7 +369,7 @@ async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
 
 /// 20221: a watch from a future revision received earlier events.
 #[tokio::test]
-async fn a_watch_of_the_future_hears_nothing_before_it() {
+async fn watch_from_a_future_revision_gets_no_earlier_events() {
     let cluster = Cluster::start_new(3).await;
     let mut watches = TestWatchStream::watch_all_from(&cluster.members[1], 12).await;
     for number in 0..12 {
@@ -383,7 +383,7 @@ async fn a_watch_of_the_future_hears_nothing_before_it() {
 /// A member that receives a snapshot needs the log entries after it, while writers keep extending
 /// the log.
 #[tokio::test]
-async fn a_member_that_is_sent_the_state_catches_up_with_writers() {
+async fn member_receiving_a_snapshot_catches_up_with_writers() {
     let mut cluster = Cluster::new(3);
     cluster.flags.extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();

@@ -10,7 +10,7 @@ use crate::checkout;
 use crate::support::Cluster;
 
 #[tokio::test]
-async fn a_cluster_is_forced_out_of_one_member() {
+async fn force_new_cluster_recovers_from_one_member() {
     let mut cluster = Cluster::start_new(3).await;
     for number in 0..20 {
         cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
@@ -35,7 +35,7 @@ async fn a_cluster_is_forced_out_of_one_member() {
 }
 
 #[tokio::test]
-async fn a_snapshot_makes_a_cluster() {
+async fn snapshot_restores_into_a_new_cluster() {
     let cluster = Cluster::start_new(1).await;
     for number in 0..20 {
         cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();

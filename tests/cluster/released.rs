@@ -69,71 +69,71 @@ async fn snapshot_is_restored(commit: &str) {
 }
 
 #[tokio::test]
-async fn data_of_3004e55() {
+async fn data_directory_of_3004e55_opens() {
     data_opens("3004e55").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_3004e55() {
+async fn snapshot_of_3004e55_is_restored() {
     snapshot_is_restored("3004e55").await;
 }
 
 #[tokio::test]
-async fn data_of_47bf2135() {
+async fn data_directory_of_47bf2135_opens() {
     data_opens("47bf2135").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_47bf2135() {
+async fn snapshot_of_47bf2135_is_restored() {
     snapshot_is_restored("47bf2135").await;
 }
 
 #[tokio::test]
-async fn data_of_da17702c() {
+async fn data_directory_of_da17702c_opens() {
     data_opens("da17702c").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_da17702c() {
+async fn snapshot_of_da17702c_is_restored() {
     snapshot_is_restored("da17702c").await;
 }
 
 #[tokio::test]
-async fn data_of_0012020a() {
+async fn data_directory_of_0012020a_opens() {
     data_opens("0012020a").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_0012020a() {
+async fn snapshot_of_0012020a_is_restored() {
     snapshot_is_restored("0012020a").await;
 }
 
 #[tokio::test]
-async fn data_of_0ed9fc3d() {
+async fn data_directory_of_0ed9fc3d_opens() {
     data_opens("0ed9fc3d").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_0ed9fc3d() {
+async fn snapshot_of_0ed9fc3d_is_restored() {
     snapshot_is_restored("0ed9fc3d").await;
 }
 
 #[tokio::test]
-async fn data_of_0a6f5ee0() {
+async fn data_directory_of_0a6f5ee0_opens() {
     data_opens("0a6f5ee0").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_0a6f5ee0() {
+async fn snapshot_of_0a6f5ee0_is_restored() {
     snapshot_is_restored("0a6f5ee0").await;
 }
 
 #[tokio::test]
-async fn data_of_cace0272() {
+async fn data_directory_of_cace0272_opens() {
     data_opens("cace0272").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_cace0272() {
+async fn snapshot_of_cace0272_is_restored() {
     snapshot_is_restored("cace0272").await;
 }

@@ -11,7 +11,7 @@ fn size(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test]
-async fn few_large_entries_are_cut_off_as_many_small_ones_are() {
+async fn log_of_few_large_entries_is_truncated_too() {
     const MIB: u64 = 1 << 20;
     let cluster = Cluster::start_new(1).await;
     let value = "x".repeat(MIB.try_into().unwrap());

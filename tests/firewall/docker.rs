@@ -37,7 +37,7 @@ fn the_rule_goes_to_the_end_of_forward_in_both_families() {
 }
 
 #[test]
-fn iptables_and_nft_go_on_working_on_the_table() {
+fn iptables_and_nft_still_work_on_the_table() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let ours =
@@ -84,7 +84,7 @@ fn a_saved_and_restored_table_keeps_the_mark() {
 }
 
 #[test]
-fn only_a_policy_of_drop_is_answered() {
+fn rule_is_needed_only_for_a_drop_policy() {
     run_in_new_netns(|| {
         set_bridge_netfilter(true);
         sh("iptables-nft -A FORWARD -i eth7 -j DROP");
@@ -129,7 +129,7 @@ fn without_br_netfilter_or_chains_nothing_is_needed() {
 }
 
 #[test]
-fn names_at_the_edge_of_what_the_kernel_takes() {
+fn rules_work_for_unusual_interface_names() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let before = dump_rules();

@@ -121,7 +121,7 @@ fn edit(gone: &[PortForward], new: &[PortForward]) -> SetElementChanges {
 const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#;
 
 #[test]
-fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
+fn table_survives_nft_save_and_restore_and_other_changes_are_detected() {
     run_in_new_netns(|| {
         let (table, forwards) = (table(), some_forwards());
         assert_eq!(NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::Chains), Ok(None));
@@ -320,7 +320,7 @@ fn seen(from: &File, to: &str, listener: &TcpListener) -> String {
 }
 
 #[test]
-fn packets_are_translated_and_stopped_and_follow_a_change() {
+fn table_translates_and_drops_packets_and_applies_changes() {
     run_in_new_netns(|| {
         let (near, far) = (create_routed_netns("in0", 1), create_routed_netns("out0", 2));
         assert_pings(&far, &["10.1.0.2", "fd01::2"], true);

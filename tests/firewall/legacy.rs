@@ -17,7 +17,7 @@ fn saved() -> String {
 }
 
 #[test]
-fn adds_once_at_the_end_and_removes_exactly_that() {
+fn rule_is_appended_once_and_removed_exactly() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Legacy);
         let before = saved();
@@ -44,7 +44,7 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
 }
 
 #[test]
-fn names_that_the_listing_quotes() {
+fn rules_work_for_names_that_iptables_quotes() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Legacy);
         let before = saved();
@@ -65,7 +65,7 @@ fn names_that_the_listing_quotes() {
 }
 
 #[test]
-fn only_a_policy_of_drop_is_answered() {
+fn rule_is_needed_only_for_a_drop_policy() {
     run_in_new_netns(|| {
         set_bridge_netfilter(true);
         sh("ip6tables-legacy -w 10 -A FORWARD -i eth7 -j DROP");
@@ -81,7 +81,7 @@ fn only_a_policy_of_drop_is_answered() {
 }
 
 #[test]
-fn looking_does_not_create_the_tables() {
+fn reading_does_not_create_the_legacy_tables() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let names = || {

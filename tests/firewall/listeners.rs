@@ -8,7 +8,7 @@ use netpipe_sys::listeners::find_first_used_port_and_process;
 use crate::host::{run_in_new_netns, run_shell_script};
 
 #[test]
-fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
+fn socket_conflicts_with_a_port_only_on_its_bound_addresses() {
     run_in_new_netns(|| {
         let listen = |at| TcpListener::bind(at).unwrap();
         let _some = ["127.0.0.1:1", "0.0.0.0:2", "[::1]:3", "[::]:4"].map(listen);

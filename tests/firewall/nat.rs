@@ -68,11 +68,11 @@ fn round(backend: FirewallBackend) {
 }
 
 #[test]
-fn on_nf_tables() {
+fn nat_subnets_pass_a_drop_policy_on_nf_tables() {
     run_in_new_netns(|| round(FirewallBackend::Nft));
 }
 
 #[test]
-fn on_legacy_tables() {
+fn nat_subnets_pass_a_drop_policy_on_legacy_tables() {
     run_in_new_netns(|| round(FirewallBackend::Legacy));
 }

@@ -46,7 +46,7 @@ fn adding_twice_makes_one_rule() {
 }
 
 #[test]
-fn eight_that_add_at_one_time_make_one_rule() {
+fn eight_concurrent_adds_create_one_rule() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let ours =
@@ -115,7 +115,7 @@ fn rules_that_only_look_like_netpipes_stay() {
 }
 
 #[test]
-fn removing_what_is_not_there_is_no_error() {
+fn removing_a_missing_rule_succeeds() {
     run_in_new_netns(|| {
         let everywhere = |check: &dyn Fn(&netpipe_sys::firewall::BridgeAcceptRule)| {
             for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
@@ -136,7 +136,7 @@ fn removing_what_is_not_there_is_no_error() {
 }
 
 #[test]
-fn adding_to_a_chain_that_is_gone_says_so() {
+fn adding_to_a_missing_chain_fails_with_a_hint() {
     run_in_new_netns(|| {
         let ours =
             bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");

@@ -23,7 +23,7 @@ fn table(family: &str, hook: &str, policy: &str, rules: &str) -> String {
 }
 
 #[test]
-fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
+fn simulator_predicts_bridged_packets_and_its_fix_lets_them_pass() {
     let inet = |policy, rules| table("inet", "forward", policy, rules);
     let mut cases = vec![
         (inet("drop", "ct state established,related accept"), true),
@@ -79,7 +79,7 @@ fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
 }
 
 #[test]
-fn ports_of_the_host_are_judged_by_all_spellings() {
+fn simulator_understands_every_port_match_syntax() {
     let inet = |rules| table("inet", "input", "drop", rules);
     let mut cases = vec![
         (inet("tcp dport 53 accept; udp dport { 50, 60-70 } accept"), true),

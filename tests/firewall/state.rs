@@ -7,7 +7,7 @@ use netpipe_sys::firewall::{
 use crate::host::{add_docker_chains, run_in_new_netns, set_bridge_netfilter, sh};
 
 #[test]
-fn an_empty_host_has_nothing_to_tell() {
+fn empty_host_reports_no_filters() {
     run_in_new_netns(|| {
         set_bridge_netfilter(false);
         let state = ForwardFilterState::read().unwrap();
@@ -22,7 +22,7 @@ fn an_empty_host_has_nothing_to_tell() {
 }
 
 #[test]
-fn dockers_chains_are_told_per_backend() {
+fn dockers_chains_are_reported_per_backend() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         sh("iptables-legacy -w 10 -P FORWARD ACCEPT");

@@ -33,12 +33,12 @@ fn round(backends: &[FirewallBackend]) {
 }
 
 #[test]
-fn docker_on_nf_tables() {
+fn accept_rule_passes_bridged_traffic_under_docker_on_nf_tables() {
     run_in_new_netns(|| round(&[FirewallBackend::Nft]));
 }
 
 #[test]
-fn docker_on_legacy_tables() {
+fn accept_rule_passes_bridged_traffic_under_docker_on_legacy_tables() {
     run_in_new_netns(|| round(&[FirewallBackend::Legacy]));
 }
 
@@ -86,17 +86,17 @@ fn what_an_administrator_drops_stays_dropped(backend: FirewallBackend) {
 }
 
 #[test]
-fn an_administrators_drops_on_nf_tables() {
+fn administrators_drop_rules_still_apply_on_nf_tables() {
     run_in_new_netns(|| what_an_administrator_drops_stays_dropped(FirewallBackend::Nft));
 }
 
 #[test]
-fn an_administrators_drops_on_legacy_tables() {
+fn administrators_drop_rules_still_apply_on_legacy_tables() {
     run_in_new_netns(|| what_an_administrator_drops_stays_dropped(FirewallBackend::Legacy));
 }
 
 #[test]
-fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
+fn earlier_releases_rule_is_moved_behind_an_administrators_drop() {
     run_in_new_netns(|| {
         for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
             add_docker_chains(backend);

@@ -74,7 +74,7 @@ impl System {
 }
 
 #[test]
-fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
+fn package_sets_up_the_host_and_purge_leaves_nothing() {
     let system = System::new();
     let install = format!("-i {}", system.package.display());
     system.dpkg(&install);

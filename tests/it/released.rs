@@ -86,27 +86,27 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
 }
 
 #[test]
-fn state_of_3004e55() {
+fn state_of_release_3004e55_is_read_completely() {
     let bridges = ["br-shop --address 10.20.0.1/24 --mtu 1400", "br-c"];
     assert_whole("3004e55", &bridges, &["list", "ip list", "network list"]);
 }
 
 #[test]
-fn state_of_47bf2135() {
+fn state_of_release_47bf2135_is_read_completely() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = ["list", "ip list", "network list", "tunnel list"];
     assert_whole("47bf2135", &bridges, &lists);
 }
 
 #[test]
-fn state_of_da17702c() {
+fn state_of_release_da17702c_is_read_completely() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = ["list", "ip list", "network list", "tunnel list", "tenant list"];
     assert_whole("da17702c", &bridges, &lists);
 }
 
 #[test]
-fn state_of_0012020a_and_later() {
+fn state_of_release_0012020a_and_later_is_read_completely() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = ["list", "ip list", "network list", "tunnel list", "tenant list", "service list"];
     assert_whole("0012020a", &bridges, &lists);
@@ -146,7 +146,7 @@ fn assert_vlans_are_restored(commit: &str) {
 }
 
 #[test]
-fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
+fn migration_from_47bf2135_adds_only_bridge_address_entries() {
     let host = Host::new();
     let (state, folder) = (host.state_dir(), folder("47bf2135"));
     host.sh(&format!(

@@ -49,7 +49,7 @@ fn the_commands_of_sh_blocks_parse() {
 }
 
 #[test]
-fn a_command_that_does_not_parse_is_found() {
+fn command_that_does_not_parse_is_detected() {
     let all = commands(
         "```sh\nh1# netpipe list \\\n  --planted | cat\nnetpipe list # fine\n```\nnetpipe prose",
     );

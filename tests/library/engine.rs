@@ -55,7 +55,7 @@ fn events_of(host: &Host, body: String) -> Vec<EngineEvent> {
 }
 
 #[test]
-fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
+fn size_limit_applies_to_each_event_not_to_the_stream() {
     let label = "x".repeat(100_000);
     let event = json!({
         "Type": "container", "Action": "die", "Actor": { "Attributes": { "label": label } },

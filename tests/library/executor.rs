@@ -11,7 +11,7 @@ use netpipe_sys::signal::Interrupt;
 use crate::support::Host;
 
 #[test]
-fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
+fn bridge_recreated_since_the_plan_is_found_by_name() {
     let host = Host::new();
     host.sh("ip link add br0 type bridge && ip link del br0");
     host.sh("ip link add br0 index 77 type bridge");

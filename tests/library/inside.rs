@@ -6,7 +6,7 @@ use netpipe_sys::netns::Netns;
 use crate::support::{Host, TestCommand};
 
 #[test]
-fn an_interface_that_goes_while_it_is_read_leaves_no_route() {
+fn interface_deleted_during_a_snapshot_leaves_no_dangling_route() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let netns = Netns::open(blue.netns_path().as_ref()).unwrap();

@@ -68,7 +68,7 @@ fn comparable(mut message: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn the_message_is_that_of_iproute2() {
+fn ipoib_netlink_message_matches_iproute2() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1");

@@ -5,7 +5,7 @@ use netpipe_sys::netns::{Netns, create_unnamed};
 use crate::support::Host;
 
 #[test]
-fn a_visit_ends_where_it_began() {
+fn run_inside_returns_to_the_original_namespace() {
     let other = |name| Netns::from_fd(create_unnamed().unwrap(), name).unwrap();
     let (first, second) = (other("first"), other("second"));
     Host::new().namespaces().run(|| {
@@ -23,7 +23,7 @@ fn a_visit_ends_where_it_began() {
 }
 
 #[test]
-fn a_visit_that_panics_ends_where_it_began() {
+fn run_inside_returns_to_the_original_namespace_after_a_panic() {
     let other = Netns::from_fd(create_unnamed().unwrap(), "other").unwrap();
     Host::new().namespaces().run(|| {
         let visit = std::panic::AssertUnwindSafe(|| other.run_inside(|| panic!("on purpose")));

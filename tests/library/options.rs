@@ -14,7 +14,7 @@ fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_released_option_is_still_taken() {
+fn every_released_option_is_still_accepted() {
     let mut command = netpipe::cli::build_clap_command();
     command.build();
     let mut now = BTreeSet::new();

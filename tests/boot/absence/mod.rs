@@ -122,12 +122,12 @@ fn restart_and_kill_twenty_times(victims: &[Victim]) {
 }
 
 #[test]
-fn twenty_of_the_agent_and_the_dns_server_lose_none() {
+fn twenty_restarts_and_kills_of_agent_and_dns_server_lose_no_request() {
     restart_and_kill_twenty_times(&VICTIMS[..2]);
 }
 
 #[test]
-fn twenty_of_the_store_lose_none() {
+fn twenty_restarts_and_kills_of_the_store_lose_no_request() {
     restart_and_kill_twenty_times(&VICTIMS[2..]);
 }
 
@@ -157,7 +157,7 @@ fn a_frozen_process_is_replaced_and_a_busy_one_is_not() {
 }
 
 #[test]
-fn no_stop_or_removal_leads_to_a_public_server() {
+fn no_stop_or_removal_leaks_a_query_to_a_public_server() {
     // Most queries get no answer here.
     let site = SiteUnderLoad::start(checkout::netpipe_binary(), "timeout:2 attempts:1");
     let [h1, h2] = &site.hosts;

@@ -79,7 +79,7 @@ fn probes(output: &str) -> impl Iterator<Item = [&str; 5]> {
 }
 
 #[test]
-fn a_table_that_is_wrong_in_either_direction_is_found() {
+fn judge_detects_missing_and_outdated_table_rows() {
     let table =
         DifferencesTable::parse("\n## Differences\n\n| |\n|-|\n| MTU | several | less | none |\n");
     assert!(table.topics(Placement::Tenant).is_empty());

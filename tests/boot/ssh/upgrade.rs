@@ -101,7 +101,7 @@ fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> RunOut
 }
 
 #[test]
-fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
+fn upgrade_stops_at_an_unhealthy_host_then_finishes_without_packet_loss() {
     let (release, previous) = (Release::current(), Release::previous());
     let old = previous.program_path();
     let (_router, hosts) = boot_hosts([Some(&old), None, Some(&old)]);

@@ -78,19 +78,19 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_passes() {
+    fn successive_owners_of_an_address_pass() {
         let claims = [claim("a", 1, Some(2)), claim("b", 3, None)];
         assert_eq!(check(&claims, "ip/", &log()), [""; 0]);
     }
 
     #[test]
-    fn two_at_once_are_found() {
+    fn two_simultaneous_owners_are_detected() {
         let claims = [claim("a", 1, Some(4)), claim("b", 3, None)];
         assert_eq!(check(&claims, "ip/", &log()).len(), 1);
     }
 
     #[test]
-    fn one_that_was_taken_from_another_is_found() {
+    fn address_taken_from_its_owner_is_detected() {
         let log = log_from_events(&[
             create_event("ip/1", "{\"note\":\"a\"}", 2),
             update_event("ip/1", "{\"note\":\"b\"}", 3, 2, 2),
@@ -101,19 +101,19 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_not_in_the_log_is_found() {
+    fn claim_missing_from_the_log_is_detected() {
         assert_eq!(check(&[claim("c", 1, Some(2))], "ip/", &log()).len(), 1);
     }
 
     #[test]
-    fn one_that_was_refused_and_is_there_is_found() {
+    fn refused_claim_that_was_stored_is_detected() {
         let mut refused = claim("a", 1, Some(2));
         (refused.refused, refused.from) = (true, None);
         assert_eq!(check(&[refused], "ip/", &log()).len(), 1);
     }
 
     #[test]
-    fn one_that_was_given_back_and_stays_is_found() {
+    fn released_address_that_stays_stored_is_detected() {
         assert_eq!(check(&[claim("b", 3, Some(4))], "ip/", &log()).len(), 1);
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_has_its_time() {
+    fn lease_that_ends_too_early_is_detected() {
         assert_eq!(faults(Some(4 * SECOND), None), 0);
         assert_eq!(faults(Some(4 * SECOND - 1), None), 1);
         assert_eq!(faults(Some(2 * SECOND), Some(2 * SECOND)), 0);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn one_without_an_end_is_found() {
+    fn lease_that_never_ends_is_detected() {
         assert_eq!(faults(None, None), 1);
     }
 }

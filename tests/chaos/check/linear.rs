@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn agrees_with_trying_everything() {
+    fn checker_agrees_with_brute_force() {
         let mut rng = fastrand::Rng::with_seed(7);
         let (mut right, mut wrong) = (0, 0);
         for _ in 0..30_000 {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_is_found() {
+    fn stale_read_is_detected() {
         let wrong = [span(1, 2, Write(1)), span(3, 4, Write(2)), span(5, 6, Read(1))];
         assert_eq!(verdict(&wrong), Err(LinearizabilityError::Stuck { ordered: 2, at: 2 }));
         let right = [span(1, 2, Write(1)), span(3, 6, Write(2)), span(5, 6, Read(1))];
@@ -222,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn reads_that_go_back_are_found() {
+    fn non_monotonic_reads_are_detected() {
         let wrong = [span(1, 9, Write(1)), span(2, 3, Read(1)), span(4, 5, Read(0))];
         assert!(verdict(&wrong).is_err());
     }
 
     #[test]
-    fn two_swaps_of_one_value_are_found() {
+    fn two_successful_swaps_of_one_value_are_detected() {
         let wrong = [span(1, 9, Swap(0, 1)), span(2, 8, Swap(0, 2))];
         assert!(verdict(&wrong).is_err());
         let unknown = [span(1, 0, Swap(0, 1)), span(2, 8, Swap(0, 2))];
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_may_happen_late_but_not_before_its_call() {
+    fn unanswered_write_may_apply_late_but_not_before_its_call() {
         let late = [span(1, 0, Write(1)), span(2, 3, Read(0)), span(8, 9, Read(1))];
         assert_eq!(verdict(&late), Ok(()));
         let early = [span(2, 3, Read(1)), span(5, 0, Write(1))];
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn long_histories_take_no_time() {
+    fn checker_handles_long_histories() {
         let mut spans = Vec::new();
         for i in 0..5000_u64 {
             let value = u8::try_from(i % 250).unwrap();

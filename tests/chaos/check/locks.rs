@@ -78,25 +78,25 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_passes() {
+    fn successive_lock_holders_pass() {
         let holds = [hold("l/2", 2, 10, 20), hold("l/1", 5, 20, 30)];
         assert_eq!(check(&holds, &[write("l/2", 2, 4)], &log()), [""; 0]);
     }
 
     #[test]
-    fn a_holder_who_is_not_the_first_is_found() {
+    fn holder_that_is_not_first_in_the_queue_is_detected() {
         assert_eq!(check(&[hold("l/1", 4, 10, 20)], &[], &log()).len(), 1);
         assert_eq!(check(&[hold("l/2", 6, 10, 20)], &[], &log()).len(), 1);
     }
 
     #[test]
-    fn two_at_once_are_found() {
+    fn two_simultaneous_holders_are_detected() {
         let holds = [hold("l/2", 2, 10, 21), hold("l/1", 5, 20, 30)];
         assert_eq!(check(&holds, &[], &log()).len(), 1);
     }
 
     #[test]
-    fn a_write_of_another_is_found() {
+    fn write_by_a_non_holder_is_detected() {
         assert_eq!(check(&[], &[write("l/1", 3, 4)], &log()).len(), 1);
     }
 }

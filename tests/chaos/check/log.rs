@@ -120,7 +120,7 @@ mod tests {
     use crate::check::sample::{create_event, delete_event, update_event};
 
     #[test]
-    fn a_log_knows_each_revision() {
+    fn log_returns_the_value_at_each_revision() {
         let log = log_from_events(&[
             create_event("a", "1", 2),
             update_event("a", "2", 3, 2, 2),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_that_disagree_are_found() {
+    fn disagreeing_watchers_are_detected() {
         let (_, faults) = EventLog::new(&[
             sample_watch_history("x", "", &[create_event("a", "1", 2)]),
             sample_watch_history("y", "", &[create_event("a", "2", 2)]),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_revision_is_found() {
+    fn missing_revision_is_detected() {
         let (_, faults) = EventLog::new(&[sample_watch_history(
             "x",
             "",
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_does_not_follow_is_found() {
+    fn event_inconsistent_with_the_previous_state_is_detected() {
         for wrong in [
             vec![delete_event("a", 2)],
             vec![create_event("a", "1", 2), create_event("a", "2", 3)],

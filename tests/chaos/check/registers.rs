@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         let ops = [
             with_times(1, 2, put_op("r/a", "1", 2)),
             with_times(3, 9, put_op("r/a", "2", 3)),
@@ -160,14 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_found_without_revisions() {
+    fn lost_write_is_detected_without_revisions() {
         let ops =
             [with_times(1, 2, put_op("r/a", "1", 2)), with_times(3, 4, get_op("r/a", None, 2))];
         assert_eq!(faults(&ops).len(), 1);
     }
 
     #[test]
-    fn the_keys_are_apart() {
+    fn keys_are_checked_independently() {
         let ops = [
             with_times(1, 2, put_op("r/a", "1", 2)),
             with_times(3, 4, get_op("r/b", None, 2)),
@@ -196,14 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn a_serializable_read_may_be_late() {
+    fn serializable_read_may_be_stale() {
         let mut late = with_times(3, 4, get_op("r/a", None, 1));
         late.stale = true;
         assert_eq!(faults(&[with_times(1, 2, put_op("r/a", "1", 2)), late]), [""; 0]);
     }
 
     #[test]
-    fn a_value_from_nowhere_is_found() {
+    fn read_of_a_never_written_value_is_detected() {
         assert_eq!(faults(&[with_times(1, 2, get_op("r/a", Some(("9", 2)), 2))]).len(), 1);
     }
 }

@@ -155,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn a_right_history_passes() {
+    fn valid_history_passes() {
         let (ops, events) = right();
         assert_eq!(faults(&ops, &events), [""; 0]);
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn lost_write_is_detected() {
         let (ops, events) = right();
         let faults = faults(&ops[..2], &events[..1]);
         assert!(faults[0].contains("later than all"), "{faults:?}");
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_nobody_made_is_found() {
+    fn change_that_no_client_requested_is_detected() {
         let (ops, events) = right();
         let faults = faults(&ops[..3], &events);
         assert_eq!(faults.len(), 1, "{faults:?}");
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_done_twice_is_found() {
+    fn write_applied_twice_is_detected() {
         let ops = [with_times(1, 2, put_op("r/a", "1", 2))];
         let events = [create_event("r/a", "1", 2), update_event("r/a", "1", 3, 2, 2)];
         assert!(faults(&ops, &events).iter().any(|f| f.contains("twice")));
     }
 
     #[test]
-    fn a_read_of_the_past_is_found() {
+    fn stale_read_is_detected() {
         let (mut ops, events) = right();
         ops.push(with_times(12, 13, get_op("r/a", Some(("1", 2)), 2)));
         assert_eq!(faults(&ops, &events).len(), 1);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_was_never_true_is_found() {
+    fn response_that_matches_no_revision_is_detected() {
         let (mut ops, events) = right();
         let Some(answer) = &mut ops[2].answer else { unreachable!() };
         let TxnStepResult::Got(found) = &mut answer.outcomes[0] else { unreachable!() };
@@ -204,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_of_what_was_not_there_is_found() {
+    fn swap_that_succeeded_despite_a_false_compare_is_detected() {
         let (mut ops, events) = right();
         ops[1] = with_times(3, 9, compare_and_swap_op("r/a", None, "2", 3));
         assert_eq!(faults(&ops, &events).len(), 1);
     }
 
     #[test]
-    fn one_revision_for_two_writes_is_found() {
+    fn two_writes_with_one_revision_are_detected() {
         let ops =
             [with_times(1, 2, put_op("r/a", "1", 2)), with_times(1, 2, put_op("r/b", "2", 2))];
         let events = [create_event("r/a", "1", 2), create_event("r/b", "2", 2)];

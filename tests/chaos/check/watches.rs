@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_right_passes() {
+    fn valid_watch_history_passes() {
         assert_eq!(faults(&events()), 0);
         let a: Vec<_> = events().into_iter().filter(|e| e.key == "a").collect();
         let log = log_from_events(&events());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_missing_is_found() {
+    fn missing_event_is_detected() {
         for i in 0..4 {
             let mut told = events();
             told.remove(i);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_twice_is_found() {
+    fn duplicate_event_is_detected() {
         for i in 0..4 {
             let mut told = events();
             told.insert(i, told[i].clone());
@@ -130,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn another_order_is_found() {
+    fn reordered_events_are_detected() {
         let mut told = events();
         told.swap(1, 2);
         assert!(faults(&told) > 0);
     }
 
     #[test]
-    fn what_comes_after_it_was_over_is_found() {
+    fn event_after_a_later_progress_notification_is_detected() {
         let mut late = sample_watch_history("w", "", &events());
         let over =
             ObservedWatchResponse { events: Vec::new(), revision: 4, ..late.batches[0].clone() };
@@ -146,13 +146,13 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_in_two_parts_is_found() {
+    fn revision_split_across_responses_is_detected() {
         let both = [create_event("a", "1", 2), create_event("b", "2", 2)];
         assert_eq!(check(&sample_watch_history("w", "", &both), &log_from_events(&both)).len(), 1);
     }
 
     #[test]
-    fn a_gap_is_left_out_and_no_more() {
+    fn only_events_in_a_declared_gap_may_be_missing() {
         let mut told = events();
         told.drain(..2);
         let mut gap = sample_watch_history("w", "", &told);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn another_state_before_is_found() {
+    fn wrong_prev_kv_is_detected() {
         let mut told = sample_watch_history("w", "", &events());
         told.batches[2].before = Some(vec![Some(key_value("a", "1", 2))]);
         assert_eq!(check(&told, &log_from_events(&events())), [""; 0]);

@@ -166,7 +166,7 @@ mod tests {
     use super::ends;
 
     #[test]
-    fn a_frame_tells_its_ends() {
+    fn source_and_destination_hosts_are_parsed_from_a_frame() {
         let mut frame = [0; 60];
         frame[12] = 8;
         frame[26..30].copy_from_slice(&[10, 77, 0, 3]);

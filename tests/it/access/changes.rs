@@ -13,7 +13,7 @@ use crate::tenants::sockets::REPLY_TIMEOUT;
 const TABLE: &str = "inet netpipe-access";
 
 #[test]
-fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
+fn list_change_closes_only_forbidden_connections() {
     if !needs("nftables") {
         return;
     }
@@ -74,7 +74,7 @@ fn leave_pool(scene: &AccessFixture) {
 }
 
 #[test]
-fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
+fn established_connection_is_rechecked_only_after_a_list_change() {
     if !needs("nftables") {
         return;
     }
@@ -107,7 +107,7 @@ fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
 }
 
 #[test]
-fn the_table_lasts_as_long_as_a_list_and_an_address_passes_on_nothing() {
+fn table_goes_with_the_last_list_and_reused_address_inherits_no_access() {
     if !needs("nftables") {
         return;
     }
@@ -152,7 +152,7 @@ fn the_table_lasts_as_long_as_a_list_and_an_address_passes_on_nothing() {
 }
 
 #[test]
-fn a_damaged_table_is_found_and_repaired() {
+fn check_reports_and_repairs_a_damaged_access_table() {
     if !needs("nftables") {
         return;
     }
@@ -234,7 +234,7 @@ fn the_agent_restores_the_table_and_follows_the_addresses_of_the_host() {
 }
 
 #[test]
-fn a_start_fails_if_the_kernel_refuses_its_list() {
+fn attach_fails_if_the_kernel_rejects_the_access_list() {
     if !needs("nftables") {
         return;
     }

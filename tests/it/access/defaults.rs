@@ -9,7 +9,7 @@ use crate::support::needs;
 use crate::support::poll::until_within;
 
 #[test]
-fn a_file_and_a_failed_command_leave_the_lists_that_they_report() {
+fn enforced_lists_match_those_reported_after_apply_or_a_failed_command() {
     if !needs("nftables") {
         return;
     }
@@ -45,7 +45,7 @@ fn comes_to_be_denied(from: &TenantContainer, to: &TenantContainer) {
 }
 
 #[test]
-fn all_hosts_follow_a_default_and_a_restore_keeps_it() {
+fn default_list_applies_on_all_hosts_and_survives_a_restore() {
     if !needs("nftables") {
         return;
     }

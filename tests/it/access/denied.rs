@@ -99,7 +99,7 @@ fn the_graph_has_allowed_and_denied_paths(scene: &AccessFixture) {
 }
 
 #[test]
-fn each_denied_path_is_shown_with_its_entry_until_the_list_allows_it() {
+fn denied_shows_each_blocked_path_until_allowed() {
     if !needs("nftables") {
         return;
     }
@@ -317,7 +317,7 @@ fn dns_names_are_shown_suggested_and_traced() {
 }
 
 #[test]
-fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
+fn denied_queries_every_fabric_host_and_names_unreachable_ones() {
     if !needs("nftables") || !needs("vxlan") {
         return;
     }

@@ -11,7 +11,7 @@ use crate::support::poll::until;
 use crate::tenants::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 
 #[test]
-fn a_list_in_admits_its_clients_at_their_ports() {
+fn inbound_list_allows_only_its_clients_and_ports() {
     if !needs("nftables") {
         return;
     }
@@ -45,7 +45,7 @@ fn a_list_in_admits_its_clients_at_their_ports() {
 }
 
 #[test]
-fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
+fn lan_internet_and_host_keywords_match_only_their_addresses() {
     if !needs("nftables") {
         return;
     }
@@ -135,7 +135,7 @@ fn no_packet_passes_while_a_container_is_attached_or_detached() {
 }
 
 #[test]
-fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
+fn resolved_address_opens_per_client_and_connections_outlive_the_entry() {
     if !needs("nftables") {
         return;
     }
@@ -177,7 +177,7 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
 }
 
 #[test]
-fn a_port_scan_hides_no_pairs_of_other_lists() {
+fn port_scan_does_not_crowd_out_denials_of_other_lists() {
     if !needs("nftables") {
         return;
     }

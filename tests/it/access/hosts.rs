@@ -19,7 +19,7 @@ pub(super) fn assert_blocked(client: &TenantContainer, server: &TenantContainer)
 }
 
 #[test]
-fn names_of_other_hosts_are_followed_and_outlast_the_store() {
+fn lists_track_containers_on_other_hosts_and_survive_a_store_outage() {
     if !needs("nftables") {
         return;
     }
@@ -119,7 +119,7 @@ fn hear(both: [&TenantContainer; 2], port: u16) -> [bool; 2] {
 }
 
 #[test]
-fn peers_that_both_send_first_need_one_list_that_admits_them() {
+fn udp_peers_that_both_send_first_need_one_list_that_allows_them() {
     if !needs("nftables") {
         return;
     }
@@ -152,7 +152,7 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
 }
 
 #[test]
-fn the_names_of_other_hosts_outlast_a_start_without_the_store() {
+fn names_on_other_hosts_resolve_after_agent_restart_without_the_store() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
     let (_db, proxy) = (scene.start_container(1, "shop", 5), scene.start_container(2, "shop", 6));

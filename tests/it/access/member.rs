@@ -40,7 +40,7 @@ fn link(host: &Host) -> String {
 }
 
 #[test]
-fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
+fn attached_host_reaches_its_tenant_and_opens_only_listed_ports() {
     if !needs("nftables") {
         return;
     }
@@ -106,7 +106,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
 }
 
 #[test]
-fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
+fn engine_gateway_addresses_reach_the_hosts_open_ports() {
     if !needs("nftables") || !needs("iptables") {
         return;
     }
@@ -157,7 +157,7 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
 }
 
 #[test]
-fn the_host_is_refused_where_it_does_not_fit() {
+fn attach_host_refuses_unsuitable_networks() {
     if !needs("nftables") {
         return;
     }
@@ -214,7 +214,7 @@ fn the_host_is_refused_where_it_does_not_fit() {
 }
 
 #[test]
-fn the_membership_outlasts_boots_and_damage() {
+fn host_attachment_survives_reboots_and_drift() {
     if !needs("nftables") {
         return;
     }

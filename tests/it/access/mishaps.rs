@@ -27,7 +27,7 @@ fn edit_record(scene: &AccessFixture, part: &str, change: impl FnOnce(&str) -> O
 }
 
 #[test]
-fn default_lists_outlast_the_record_of_their_network() {
+fn default_lists_stay_enforced_if_the_network_record_is_lost() {
     if !needs("nftables") {
         return;
     }
@@ -49,7 +49,7 @@ fn default_lists_outlast_the_record_of_their_network() {
 }
 
 #[test]
-fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
+fn reused_address_gets_no_replies_meant_for_its_previous_owner() {
     if !needs("nftables") {
         return;
     }
@@ -85,7 +85,7 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
 }
 
 #[test]
-fn the_next_holder_of_an_address_is_not_blamed_for_the_former() {
+fn denied_does_not_attribute_old_denials_to_a_reused_address() {
     if !needs("nftables") {
         return;
     }

@@ -21,7 +21,7 @@ fn add_foreign_link(scene: &mut AccessFixture) {
 }
 
 #[test]
-fn lists_hold_on_a_link_that_comes_later_until_they_go() {
+fn lists_apply_to_an_interface_added_later_until_they_are_removed() {
     if !needs("nftables") {
         return;
     }
@@ -67,7 +67,7 @@ fn lists_hold_on_a_link_that_comes_later_until_they_go() {
 }
 
 #[test]
-fn defaults_hold_on_foreign_links_and_options_also_in_other_tenants() {
+fn default_lists_cover_foreign_links_and_own_lists_also_other_tenants() {
     if !needs("nftables") {
         return;
     }
@@ -104,7 +104,7 @@ fn defaults_hold_on_foreign_links_and_options_also_in_other_tenants() {
 }
 
 #[test]
-fn lists_hold_while_their_link_is_missing() {
+fn lists_stay_enforced_while_their_interface_is_missing() {
     if !needs("nftables") {
         return;
     }
@@ -145,7 +145,7 @@ fn an_ambiguous_list_is_refused_with_both_spellings() {
 }
 
 #[test]
-fn internet_leaves_out_the_hosts_public_subnets_and_a_vpn_is_the_containers_own() {
+fn internet_entry_excludes_host_subnets_and_own_vpn_link_is_unfiltered() {
     if !needs("nftables") {
         return;
     }

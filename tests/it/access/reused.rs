@@ -105,7 +105,7 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
 }
 
 #[test]
-fn a_full_disk_stops_neither_the_start_nor_the_block() {
+fn reused_address_is_attached_and_blocked_despite_a_full_disk() {
     if !needs("nftables") {
         return;
     }
@@ -127,7 +127,7 @@ fn a_full_disk_stops_neither_the_start_nor_the_block() {
 }
 
 #[test]
-fn so_is_a_host_that_has_just_lost_the_store() {
+fn a_host_without_the_store_is_cut_off_from_a_reused_address() {
     if !needs("nftables") {
         return;
     }

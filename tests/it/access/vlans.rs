@@ -47,7 +47,7 @@ fn the_networks_list_holds_for_every_source(scene: &mut AccessFixture, kind: &[&
 }
 
 #[test]
-fn a_vlan_takes_an_outbound_list_and_points_elsewhere_for_the_rest() {
+fn vlan_accepts_an_outbound_list_and_refuses_others_with_a_hint() {
     if !needs("nftables") {
         return;
     }
@@ -79,7 +79,7 @@ fn a_vlan_takes_an_outbound_list_and_points_elsewhere_for_the_rest() {
 }
 
 #[test]
-fn a_layer_2_network_takes_an_outbound_list() {
+fn layer_2_network_enforces_an_outbound_list() {
     if needs("nftables") {
         the_networks_list_holds_for_every_source(&mut AccessFixture::new(), &["--layer2"]);
     }

@@ -78,7 +78,7 @@ fn a_repeated_attach_changes_the_lists_in_place() {
 }
 
 #[test]
-fn lists_are_refused_where_they_cannot_hold() {
+fn lists_are_refused_where_they_cannot_be_enforced() {
     if !needs("nftables") {
         return;
     }

@@ -194,7 +194,7 @@ fn bad_addresses_are_refused() {
 }
 
 #[test]
-fn more_addresses_than_anybody_needs_are_refused() {
+fn more_than_124_addresses_are_refused() {
     let many: Vec<String> = (0..=124).map(|n| format!("10.{}.{}.5/24", n / 256, n % 256)).collect();
     let mut args = vec!["attach", "netns:blue", "br0"];
     args.extend(many.iter().map(String::as_str));

@@ -164,7 +164,7 @@ fn check(
 }
 
 #[test]
-fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
+fn bad_options_are_refused_with_a_message_that_compose_shows() {
     let host = new_test_host();
     let mut wrong = String::new();
     for (options, status, says, hint) in ROWS {
@@ -190,7 +190,7 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
 }
 
 #[test]
-fn too_many_addresses_are_refused_before_anything_is_made() {
+fn too_many_addresses_are_refused_before_any_change() {
     let host = new_test_host();
     let addresses: Vec<_> = (1..=61).map(|nth| format!("--address=10.0.0.{nth}")).collect();
     let mut line =
@@ -210,7 +210,7 @@ fn too_many_addresses_are_refused_before_anything_is_made() {
 }
 
 #[test]
-fn a_note_cannot_be_netpipes_own() {
+fn a_note_with_the_reserved_netpipe_prefix_is_refused() {
     let host = new_test_host();
     host.netpipe(["ip", "reserve", "x", "10.0.0.5", "--note", "netpipe:compose h1/lamp/net"])
         .status(2)

@@ -44,6 +44,6 @@ pub const CASES: &[BadInputCase<'_>] = &[
 ];
 
 #[test]
-fn nothing_is_asked_that_makes_no_sense() {
+fn bad_dhcp_and_slaac_options_are_refused() {
     assert_all_rejected(new_test_host, CASES);
 }

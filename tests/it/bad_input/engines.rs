@@ -24,7 +24,7 @@ fn attach(host: &Host, change: impl FnOnce(TestCommand<'_>) -> TestCommand<'_>) 
 }
 
 #[test]
-fn without_an_engine_there_are_no_containers() {
+fn attach_fails_with_hints_when_no_engine_is_found() {
     let host = new_test_host();
     attach(&host, |call| call)
         .status(1)
@@ -34,7 +34,7 @@ fn without_an_engine_there_are_no_containers() {
 }
 
 #[test]
-fn a_socket_that_is_not_there() {
+fn a_missing_engine_socket_is_reported() {
     let host = new_test_host();
     attach(&host, |call| call.env("NETPIPE_ENGINE", "unix:///no/such"))
         .status(1)
@@ -43,7 +43,7 @@ fn a_socket_that_is_not_there() {
 }
 
 #[test]
-fn a_plain_file_is_no_socket() {
+fn a_regular_file_as_engine_socket_is_reported() {
     let host = new_test_host();
     let file = host.directory().join("file");
     fs::write(&file, "x").unwrap();
@@ -55,7 +55,7 @@ fn a_plain_file_is_no_socket() {
 }
 
 #[test]
-fn a_context_that_does_not_exist() {
+fn an_unknown_docker_context_is_reported() {
     let host = new_test_host();
     attach(&host, |call| call.env("DOCKER_CONTEXT", "lab"))
         .stderr_has("docker context `lab` has no docker endpoint")
@@ -63,7 +63,7 @@ fn a_context_that_does_not_exist() {
 }
 
 #[test]
-fn an_engine_of_another_host() {
+fn a_remote_engine_is_refused() {
     let host = new_test_host();
     attach(&host, |call| call.env("DOCKER_HOST", "tcp://10.0.0.1:2375"))
         .status(2)
@@ -95,7 +95,7 @@ fn says(host: &Host, json: &str) -> String {
 }
 
 #[test]
-fn engines_that_answer_nonsense() {
+fn malformed_engine_responses_are_reported() {
     for answer in [
         &b""[..],
         b"\0\0\0\0 garbage \xff\xfe\r\n\r\n",
@@ -112,7 +112,7 @@ fn engines_that_answer_nonsense() {
 }
 
 #[test]
-fn an_engine_that_says_a_container_has_no_process() {
+fn a_container_with_pid_0_is_reported_as_not_running() {
     let host = new_test_host();
     let url =
         says(&host, "{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{\"Running\":true,\"Pid\":0}}");
@@ -122,7 +122,7 @@ fn an_engine_that_says_a_container_has_no_process() {
 }
 
 #[test]
-fn an_engine_that_lies_about_the_process_does_not_reach_the_host() {
+fn a_container_pid_in_the_host_namespace_is_refused() {
     let host = new_test_host();
     let mut sleeper = TestCommand::new(host.namespaces(), "sleep", "30").spawn();
     let state = format!(
@@ -146,7 +146,7 @@ fn mute(host: &Host) -> (UnixListener, String) {
 }
 
 #[test]
-fn an_engine_that_hangs_is_given_up_in_time() {
+fn a_request_to_a_hung_engine_times_out() {
     let host = new_test_host();
     let (_listener, url) = mute(&host);
     let start = Instant::now();
@@ -203,7 +203,7 @@ fn handles_signals(child: &Child) {
 }
 
 #[test]
-fn an_engine_that_takes_no_connection_is_given_up_in_time() {
+fn connecting_to_an_engine_with_a_full_backlog_times_out() {
     let host = new_test_host();
     let (_listener, _first, url) = full(&host);
     let start = Instant::now();
@@ -218,7 +218,7 @@ fn an_engine_that_takes_no_connection_is_given_up_in_time() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_an_engine_that_takes_no_connection() {
+fn a_signal_interrupts_connecting_to_an_engine_with_a_full_backlog() {
     let host = new_test_host();
     let (_listener, _first, url) = full(&host);
     for (line, signal, status) in [
@@ -234,7 +234,7 @@ fn a_signal_ends_the_wait_for_an_engine_that_takes_no_connection() {
 }
 
 #[test]
-fn an_engine_that_is_busy_for_a_while_is_waited_for() {
+fn attach_waits_for_a_briefly_busy_engine() {
     let host = new_test_host();
     let (listener, _first, url) = full(&host);
     let call = host.command("attach web br0 none").env("NETPIPE_ENGINE", &url);
@@ -252,7 +252,7 @@ fn an_engine_that_is_busy_for_a_while_is_waited_for() {
 }
 
 #[test]
-fn gc_asks_an_engine_that_hangs_only_once() {
+fn gc_queries_a_hung_engine_only_once() {
     let host = new_test_host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     {

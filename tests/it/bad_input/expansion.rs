@@ -30,7 +30,7 @@ fn topology(sections: &str) -> String {
 }
 
 #[test]
-fn a_topology_counts_as_if_written_out() {
+fn topology_limits_apply_after_aliases_and_ranges_are_expanded() {
     let host = Host::new();
     let names = join(250, |n| format!("a{n}"));
     let nested = format!(
@@ -124,7 +124,7 @@ fn topology_with_ports(attachments: &[(&str, &str, String)]) -> String {
 }
 
 #[test]
-fn published_ports_are_not_compared_in_pairs() {
+fn port_conflict_check_is_not_quadratic() {
     let host = Host::new();
     for name in ["a", "b", "old"] {
         host.add_container(name);
@@ -170,7 +170,7 @@ fn auto_skips_a_huge_exclusion_at_once() {
 }
 
 #[test]
-fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
+fn netavark_port_ranges_are_counted_before_expansion() {
     let host = Host::new();
     let container = host.add_container("web");
     host.netpipe("network add lan --subnet 10.1.0.0/24 --bridge br0 --nat").status(0);
@@ -189,7 +189,7 @@ fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
 }
 
 #[test]
-fn the_lists_of_cni_are_not_compared_in_pairs() {
+fn checks_of_cni_lists_are_not_quadratic() {
     let host = Host::new();
     let netns = host.add_container("web").netns_path();
     let cni = format!(

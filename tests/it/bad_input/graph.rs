@@ -14,6 +14,6 @@ const ROWS: &[BadInputCase<'_>] = &[
 ];
 
 #[test]
-fn drawings_are_of_a_format() {
+fn bad_graph_arguments_are_refused() {
     assert_all_rejected(new_test_host, ROWS);
 }

@@ -264,12 +264,12 @@ fn nics() -> Host {
 }
 
 #[test]
-fn they_are_refused() {
+fn bad_veth_phys_and_ipoib_links_are_refused() {
     assert_all_rejected(nics, CASES);
 }
 
 #[test]
-fn a_nic_that_others_use_stays() {
+fn moving_a_nic_that_other_attachments_use_is_refused() {
     let host = new_test_host();
     host.add_container("red");
     for shim in ["", " --host-shim"] {

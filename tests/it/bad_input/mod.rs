@@ -125,7 +125,7 @@ impl BadInputCase<'_> {
 }
 
 #[test]
-fn there_are_enough_of_them() {
+fn bad_input_tables_have_at_least_100_cases() {
     let kinds = kinds::CASES.len();
     let rows = addresses::CASES.len() + names::CASES.len() + options::CASES.len() + kinds;
     assert!(rows >= 100, "only {rows} rows");

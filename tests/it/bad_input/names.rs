@@ -116,7 +116,7 @@ fn bad_names_are_refused() {
 }
 
 #[test]
-fn a_long_argument_is_refused_in_few_words() {
+fn a_huge_argument_is_refused_with_a_short_message() {
     // The kernel's limit of one argument, less a page; eight of them are a megabyte.
     let long = "a".repeat(126 * 1024);
     let address = format!("10.0.0.5/{long}");
@@ -133,7 +133,7 @@ fn a_long_argument_is_refused_in_few_words() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused() {
+fn non_utf8_arguments_are_refused() {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
     let host = new_test_host();
@@ -149,7 +149,7 @@ fn bytes_that_are_no_text_are_refused() {
 }
 
 #[test]
-fn names_that_others_chose_do_not_command_the_terminal() {
+fn control_characters_in_foreign_link_names_are_escaped() {
     let host = new_test_host();
     let blue = host.add_container("blue");
     blue.sh("ip link add \"$(printf 'x\\033[31mred')\" type bridge");

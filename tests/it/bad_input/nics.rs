@@ -201,6 +201,6 @@ fn bad_nics_are_refused() {
 }
 
 #[test]
-fn there_are_enough_of_them() {
+fn nic_table_has_at_least_20_cases() {
     assert!(CASES.len() >= 20, "only {} rows", CASES.len());
 }

@@ -257,7 +257,7 @@ const SOCKETS: &[Row] = &[
 ];
 
 #[test]
-fn sockets_that_are_no_databases_are_told_from_each_other() {
+fn each_misbehaving_ovsdb_socket_gets_its_own_error() {
     let host = new_test_host();
     for (name, act, says, hint, longest) in SOCKETS {
         let path = socket(&host, name, *act);
@@ -279,7 +279,7 @@ fn fails(host: &Host, path: &Path, (says, hint): (&str, &str), longest: Duration
 }
 
 #[test]
-fn what_is_no_socket_is_told_of() {
+fn an_unreachable_ovsdb_socket_is_reported() {
     let host = new_test_host();
     let soon = SOON;
     let start = "start Open vSwitch";
@@ -304,7 +304,7 @@ fn what_is_no_socket_is_told_of() {
 }
 
 #[test]
-fn a_socket_of_somebody_elses_needs_their_permission() {
+fn a_private_ovsdb_socket_needs_root() {
     let host = new_test_host();
     let path = socket(&host, "private", hangs);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -315,7 +315,7 @@ fn a_socket_of_somebody_elses_needs_their_permission() {
 }
 
 #[test]
-fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
+fn linux_bridges_stay_usable_while_ovsdb_hangs() {
     let host = new_test_host();
     let path = socket(&host, "hangs", hangs);
     let db = format!("unix:{}", path.display());
@@ -327,7 +327,7 @@ fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
 }
 
 #[test]
-fn a_check_says_of_a_switch_that_cannot_be_asked() {
+fn check_reports_an_ovsdb_server_that_cannot_be_queried() {
     let host = new_test_host();
     host.netpipe("check").status(0);
     let path = socket(&host, "garbage", garbage);
@@ -348,7 +348,7 @@ fn a_check_says_of_a_switch_that_cannot_be_asked() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_a_switch() {
+fn a_signal_interrupts_the_wait_for_ovsdb() {
     let host = new_test_host();
     let before = host.snapshot();
     let path = host.directory().join("hangs");

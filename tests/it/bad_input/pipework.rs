@@ -93,12 +93,12 @@ const ROWS: &[BadInputCase<'_>] = &[
 ];
 
 #[test]
-fn lines_of_pipework() {
+fn bad_pipework_command_lines_are_refused() {
     assert_all_rejected(new_test_host, ROWS);
 }
 
 #[test]
-fn words_that_are_no_text() {
+fn non_utf8_arguments_are_refused() {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
     let host = new_test_host();

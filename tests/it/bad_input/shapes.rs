@@ -92,12 +92,12 @@ const OF_A_LINK: &[BadInputCase<'_>] = &[
 ];
 
 #[test]
-fn shapes_are_checked() {
+fn bad_shape_options_are_refused() {
     assert_all_rejected(new_test_host, ROWS);
 }
 
 #[test]
-fn shapes_suit_their_link() {
+fn shape_options_that_do_not_suit_the_link_are_refused() {
     if !needs("tbf") {
         return;
     }

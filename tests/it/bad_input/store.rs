@@ -32,7 +32,7 @@ fn refuses_all(host: &Host, file: &std::path::Path, says: &str) {
 }
 
 #[test]
-fn a_file_that_is_garbage() {
+fn a_corrupt_store_file_is_refused() {
     let (host, file) = used();
     for content in ["x".repeat(100), "netpipe ".repeat(10_000)] {
         fs::write(&file, content).unwrap();
@@ -41,7 +41,7 @@ fn a_file_that_is_garbage() {
 }
 
 #[test]
-fn a_file_that_is_truncated() {
+fn a_truncated_store_file_is_refused() {
     let (host, file) = used();
     let whole = fs::read(&file).unwrap();
     for length in [1, 4096, whole.len() / 2, whole.len() - 4096] {
@@ -51,7 +51,7 @@ fn a_file_that_is_truncated() {
 }
 
 #[test]
-fn a_directory_in_place_of_the_file() {
+fn a_directory_in_place_of_the_store_file_is_refused() {
     let host = new_test_host();
     let file = host.state_dir().join("kv.redb");
     fs::create_dir_all(&file).unwrap();
@@ -61,7 +61,7 @@ fn a_directory_in_place_of_the_file() {
 }
 
 #[test]
-fn a_state_directory_that_is_a_file() {
+fn a_file_in_place_of_the_state_directory_is_refused() {
     let host = new_test_host();
     fs::write(host.state_dir(), "x").unwrap();
     let before = host.snapshot();
@@ -82,7 +82,7 @@ fn put(host: &Host, key: &str, value: &str) {
 const RECORD: &str = "/netpipe/v1/attachments/h1/netns:blue/eth1";
 
 #[test]
-fn a_record_of_a_newer_version() {
+fn a_record_of_a_newer_version_is_reported_and_kept() {
     let host = new_test_host();
     put(&host, RECORD, r#"{"version":3,"new":"things"}"#);
     let before = host.snapshot();
@@ -102,7 +102,7 @@ fn a_record_of_a_newer_version() {
 }
 
 #[test]
-fn the_others_are_served_beside_a_record_that_is_none() {
+fn a_corrupt_record_does_not_block_other_attachments() {
     let host = new_test_host();
     host.add_container("red");
     let gone = host.add_container("gone");
@@ -156,7 +156,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
 }
 
 #[test]
-fn an_address_that_is_no_record_keeps_gc_from_no_other() {
+fn gc_frees_other_addresses_despite_a_corrupt_address_record() {
     let host = new_test_host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let store = LocalKv::open(&host.state_dir()).unwrap();
@@ -169,7 +169,7 @@ fn an_address_that_is_no_record_keeps_gc_from_no_other() {
 }
 
 #[test]
-fn a_record_under_another_ones_key_is_not_taken_for_it() {
+fn a_record_stored_under_the_wrong_key_is_reported() {
     let host = new_test_host();
     host.add_container("red");
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
@@ -185,7 +185,7 @@ fn a_record_under_another_ones_key_is_not_taken_for_it() {
 }
 
 #[test]
-fn a_record_that_is_none() {
+fn attach_refuses_a_malformed_record() {
     let host = new_test_host();
     for value in [
         "",

@@ -9,7 +9,7 @@ const NO_NAMESPACE: &str = "is not a network namespace";
 const GIVE: &str = "specify a file such as /run/netns/NAME or /proc/PID/ns/net";
 
 #[test]
-fn files_of_other_kinds_are_no_namespaces() {
+fn files_that_are_not_network_namespaces_are_refused() {
     let host = new_test_host();
     let path = |name: &str| host.directory().join(name).display().to_string();
     std::fs::write(path("file"), "x").unwrap();
@@ -32,7 +32,7 @@ fn files_of_other_kinds_are_no_namespaces() {
 }
 
 #[test]
-fn what_is_not_there_is_not_found() {
+fn missing_targets_are_reported_as_not_found() {
     let path = format!("/{}", "a/".repeat(40));
     assert_all_rejected(
         new_test_host,

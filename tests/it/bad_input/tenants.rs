@@ -32,7 +32,7 @@ fn with_tenants() -> Host {
 
 #[test]
 #[rustfmt::skip]
-fn networks_are_refused() {
+fn bad_network_and_tenant_commands_are_refused() {
     let other = "another --subnet";
     refuses_lines(with_tenants, &[
         ("network add x --tenant acme --subnet 10.1.0.128/25", 3, "overlaps 10.1.0.0/24 of network `shop`, of the same tenant", other),
@@ -68,7 +68,7 @@ fn networks_are_refused() {
 
 #[test]
 #[rustfmt::skip]
-fn attachments_are_refused() {
+fn bad_attachments_to_managed_networks_are_refused() {
     let (form, chosen) = ("8080:80", "netpipe chooses");
     refuses_lines(with_tenants, &[
         ("attach netns:blue net:shop -p 80", 2, "the host's port and the container's", form),
@@ -103,7 +103,7 @@ fn attachments_are_refused() {
 }
 
 #[test]
-fn a_port_of_a_socket_is_refused_with_its_process() {
+fn publishing_a_bound_port_is_refused_and_names_the_process() {
     let host = with_tenants();
     let bind = || (TcpListener::bind("127.0.0.1:81").unwrap(), UdpSocket::bind("[::]:82").unwrap());
     let _sockets = host.namespaces().run(bind);
@@ -118,7 +118,7 @@ fn a_port_of_a_socket_is_refused_with_its_process() {
 }
 
 #[test]
-fn the_port_of_a_container_that_is_gone_is_free() {
+fn a_removed_containers_port_can_be_published_again() {
     let host = with_tenants();
     host.remove_container(host.get_container("web"));
     host.netpipe("attach netns:blue net:lan -p 8080:80").status(0);

@@ -33,7 +33,7 @@ fn assert_needs_root(host: &Host, args: &str) {
 }
 
 #[test]
-fn each_refusal_of_the_kernel_is_the_same_error() {
+fn privileged_commands_all_report_that_they_need_root() {
     let host = new_test_host();
     let before = host.snapshot();
     for args in [
@@ -53,7 +53,7 @@ fn each_refusal_of_the_kernel_is_the_same_error() {
 }
 
 #[test]
-fn a_state_directory_of_somebody_elses_is_refused() {
+fn another_users_state_directory_is_refused() {
     let host = new_test_host();
     host.netpipe("ip reserve br0 10.0.0.1").status(0);
     let before = host.snapshot();
@@ -78,7 +78,7 @@ fn hidden_files_are_not_reported_as_missing() {
 }
 
 #[test]
-fn the_command_for_sudo_repeats_no_secret() {
+fn sudo_hint_does_not_repeat_a_password() {
     let host = new_test_host();
     nobody(&host, "--kv-user admin:secret status")
         .status(1)
@@ -100,7 +100,7 @@ fn an_unreadable_input_file_is_named() {
 }
 
 #[test]
-fn what_needs_no_root_works_without_it() {
+fn unprivileged_commands_work_without_root() {
     let host = new_test_host();
     for args in ["ip reserve br0 10.0.0.1", "list", "completions bash"] {
         nobody(&host, args).status(0).stderr("");
@@ -109,7 +109,7 @@ fn what_needs_no_root_works_without_it() {
 }
 
 #[test]
-fn a_user_with_a_capability_learns_which_other_is_missing() {
+fn error_names_the_missing_capability() {
     let host = new_test_host();
     fs::set_permissions(host.directory(), fs::Permissions::from_mode(0o777)).unwrap();
     let line = format!(

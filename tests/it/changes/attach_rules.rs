@@ -66,7 +66,7 @@ fn a_named_option_gets_its_value_and_the_others_stay() {
 }
 
 #[test]
-fn an_automatic_address_stays_one_beside_an_added_address() {
+fn an_auto_address_stays_auto_when_a_static_one_is_added() {
     let host = Host::new();
     let web = host.add_container("web");
     for words in [
@@ -172,7 +172,7 @@ fn a_guard_without_a_recorded_setter_stays_until_a_file_has_named_it() {
 }
 
 #[test]
-fn a_file_does_not_rename_an_interface_that_others_guard() {
+fn a_file_cannot_rename_an_interface_guarded_by_a_command() {
     if !needs("nftables") {
         return;
     }
@@ -231,7 +231,7 @@ fn the_hint_for_another_bridge_address_keeps_the_existing_ones() {
 }
 
 #[test]
-fn an_export_keeps_own_port_security_beside_the_networks() {
+fn export_keeps_attachment_port_security_apart_from_the_networks() {
     if !needs("nftables_netdev") {
         return;
     }

@@ -3,7 +3,7 @@
 use crate::support::{Host, needs};
 
 #[test]
-fn the_attachment_is_the_only_one_or_the_only_one_on_the_link() {
+fn exact_selects_the_only_attachment_or_the_only_one_on_the_link() {
     let host = Host::new();
     let web = host.add_container("web");
     let attach = |words: &str| host.netpipe(format!("attach netns:web {words} --exact"));
@@ -47,7 +47,7 @@ fn a_veth_pair_is_selected_by_its_other_end() {
 }
 
 #[test]
-fn the_command_and_its_dry_run_name_what_is_removed() {
+fn exact_and_its_dry_run_print_the_removed_values() {
     if !needs("vxlan") {
         return;
     }
@@ -70,7 +70,7 @@ fn the_command_and_its_dry_run_name_what_is_removed() {
 }
 
 #[test]
-fn shaping_stays_because_attach_cannot_name_it() {
+fn exact_keeps_traffic_shaping() {
     if !needs("tbf") {
         return;
     }
@@ -87,7 +87,7 @@ fn shaping_stays_because_attach_cannot_name_it() {
 }
 
 #[test]
-fn a_service_goes_when_its_last_backend_drops_it() {
+fn a_service_is_removed_when_its_last_backend_leaves() {
     if !needs("nftables") {
         return;
     }

@@ -218,7 +218,7 @@ fn find_options_without_row(noun: &str, groups: &[&ChangeCaseGroup]) -> Vec<Stri
 }
 
 #[test]
-fn every_option_has_a_row() {
+fn change_table_covers_every_option() {
     for noun in ["attach", "bridge", "network", "tunnel"] {
         assert_eq!(find_options_without_row(noun, GROUPS), [""; 0], "{noun}");
         assert!(find_options_without_row(noun, &[]).len() > 5, "{noun}");

@@ -35,7 +35,7 @@ fn create_host_with_member() -> Host {
 }
 
 #[test]
-fn of_a_bridge() {
+fn repeating_a_killed_bridge_add_finishes_it() {
     let host = create_host_with_member();
     for option in ["--mac 02:00:00:00:00:02", "--mtu 1400", "--address 10.3.0.1/24"] {
         let reset = "bridge add br0 --address 10.2.0.1/24 --exact";
@@ -44,7 +44,7 @@ fn of_a_bridge() {
 }
 
 #[test]
-fn of_a_port() {
+fn repeating_a_killed_bridge_port_add_finishes_it() {
     let host = create_host_with_member();
     host.sh("ip link add nic0 type veth peer name wire0");
     let add = "bridge port add br0 nic0";
@@ -53,13 +53,13 @@ fn of_a_port() {
 }
 
 #[test]
-fn of_a_network() {
+fn repeating_a_killed_network_add_finishes_it() {
     let via = |gateway| format!("network add lan --subnet 10.0.0.0/24 --gateway {gateway}");
     kill_and_repeat(&create_host_with_member(), &via("10.0.0.1"), &via("10.0.0.254"));
 }
 
 #[test]
-fn of_a_tunnel() {
+fn repeating_a_killed_tunnel_add_finishes_it() {
     if !needs("vxlan") {
         return;
     }

@@ -3,7 +3,7 @@
 use crate::support::{Host, TestCommand, fixtures, needs};
 
 #[test]
-fn several_of_both_families_at_once() {
+fn attach_assigns_several_ipv4_and_ipv6_addresses() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let all = ["10.0.0.5/24", "10.0.0.6/24", "172.16.0.1/31", "fd00::5/64", "fd01::1/127"];
@@ -15,7 +15,7 @@ fn several_of_both_families_at_once() {
 }
 
 #[test]
-fn none_is_a_link_without_addresses() {
+fn address_none_attaches_a_link_without_addresses() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for (spelling, ifname) in [("none", "eth1"), ("0/0", "eth2")] {
@@ -45,7 +45,7 @@ fn an_address_belongs_to_one_container_of_a_network() {
 }
 
 #[test]
-fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
+fn a_running_namespace_keeps_its_address_after_losing_its_name() {
     let host = Host::new();
     let (blue, _red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -64,7 +64,7 @@ fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
 }
 
 #[test]
-fn an_address_that_was_set_aside_is_refused() {
+fn a_reserved_address_is_refused() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("ip reserve br0 10.0.0.5 --note printer").status(0);
@@ -79,7 +79,7 @@ fn an_address_that_was_set_aside_is_refused() {
 }
 
 #[test]
-fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
+fn an_address_in_another_interfaces_subnet_is_refused() {
     let host = Host::new();
     fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
@@ -98,7 +98,7 @@ fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
 }
 
 #[test]
-fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
+fn same_subnet_flag_allows_two_interfaces_in_one_subnet() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -136,7 +136,7 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
 }
 
 #[test]
-fn one_without_a_prefix_route_lacks_nothing() {
+fn check_accepts_addresses_with_noprefixroute() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
@@ -147,7 +147,7 @@ fn one_without_a_prefix_route_lacks_nothing() {
 }
 
 #[test]
-fn those_in_a_vrf_lack_no_route() {
+fn check_accepts_addresses_of_links_in_a_vrf() {
     if !needs("vrf") {
         return;
     }

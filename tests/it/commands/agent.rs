@@ -14,7 +14,7 @@ fn start(host: &Host) -> LoggingProcess {
 }
 
 #[test]
-fn a_deleted_bridge_comes_back_with_its_ports() {
+fn agent_recreates_a_deleted_bridge_with_its_ports() {
     let host = Host::new();
     let web = host.add_container("web");
     host.add_container("db");
@@ -47,7 +47,7 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
 }
 
 #[test]
-fn it_is_seen_once_the_hosts_store_is_a_member() {
+fn agent_registers_once_the_store_runs_as_a_kv_member() {
     let host = Host::new();
     host.netpipe("network add lan --subnet 10.1.0.0/16").status(0);
     let _agent = start(&host);
@@ -61,7 +61,7 @@ fn it_is_seen_once_the_hosts_store_is_a_member() {
 }
 
 #[test]
-fn a_collector_of_logs_gets_json() {
+fn agent_logs_json_by_default() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
     let program = checkout::netpipe_binary();

@@ -86,7 +86,7 @@ fn each_address_is_announced_three_times_with_the_right_mac() {
 }
 
 #[test]
-fn no_announce_says_nothing() {
+fn no_announce_sends_no_announcements() {
     let frames = heard("--no-announce");
     assert_eq!(count(&frames, "neighbor advertisement, tgt is fd00::5"), 0);
     for address in ["10.0.0.5", "10.0.0.6"] {
@@ -116,7 +116,7 @@ fn a_neighbours_cache_follows_the_address_to_its_new_container() {
 
 /// A link can send only shortly after it gets a carrier, and later on a busy machine.
 #[test]
-fn no_announcement_is_lost_when_many_come_at_once() {
+fn no_announcement_is_lost_in_concurrent_attaches() {
     const COUNT: usize = 12;
     let host = Host::new();
     let ears = host.add_container("ears");

@@ -52,7 +52,7 @@ fn plan(host: &Host, text: &str, more: &[&str]) -> RunOutput {
 }
 
 #[test]
-fn a_file_makes_all_of_it_and_then_nothing() {
+fn apply_creates_everything_and_a_repeat_changes_nothing() {
     let host = host();
     let before = host.snapshot();
     plan(&host, &shop(), &["--exit-code"])
@@ -85,7 +85,7 @@ fn a_file_makes_all_of_it_and_then_nothing() {
 }
 
 #[test]
-fn programs_are_told_the_same() {
+fn plan_and_apply_report_changes_as_json() {
     let host = host();
     let told = plan(&host, &shop(), &["--json"]).status(0).json();
     assert_eq!((&told["add"], &told["unchanged"]), (&7.into(), &0.into()));
@@ -102,7 +102,7 @@ fn programs_are_told_the_same() {
 }
 
 #[test]
-fn what_differs_is_changed_and_what_left_stays_without_prune() {
+fn apply_updates_changed_objects_and_removes_only_with_prune() {
     let host = host();
     apply(&host, &shop(), &[]).status(0);
     let less = "version: 1\nname: shop\nbridges: {br0: {address: [10.1.0.1/24, 10.1.1.1/24]}}\n\
@@ -160,7 +160,7 @@ fn another_prefix_length_is_a_change() {
 }
 
 #[test]
-fn what_others_made_is_left_alone() {
+fn prune_keeps_objects_that_the_topology_does_not_own() {
     let host = host();
     host.netpipe("bridge add br9").status(0);
     host.netpipe("network add other --subnet 10.7.0.0/24").status(0);
@@ -193,7 +193,7 @@ fn what_others_made_is_left_alone() {
 }
 
 #[test]
-fn an_export_changes_nothing_and_makes_the_same_again() {
+fn export_round_trips_through_apply() {
     let host = host();
     let bare = host.snapshot();
     apply(&host, &shop(), &[]).status(0);
@@ -227,7 +227,7 @@ fn an_export_changes_nothing_and_makes_the_same_again() {
 }
 
 #[test]
-fn each_target_gets_all_or_nothing() {
+fn apply_is_atomic_per_target() {
     let host = host();
     host.add_container("green");
     host.sh("ip link add held type veth peer name held1");
@@ -255,7 +255,7 @@ fn each_target_gets_all_or_nothing() {
 }
 
 #[test]
-fn what_drifted_is_mended() {
+fn apply_repairs_drift() {
     let host = host();
     apply(&host, &shop(), &[]).status(0);
     let made = host.snapshot();
@@ -275,7 +275,7 @@ fn what_drifted_is_mended() {
 }
 
 #[test]
-fn links_alike_in_one_target_are_two() {
+fn identical_links_of_one_target_are_separate_attachments() {
     let host = host();
     let file = "version: 1\nattachments:\n  netns:blue:\n    - &a {link: br0, address: none}\n    \
                 - *a\n    - {<<: *a, mtu: 1300}\n";
@@ -287,7 +287,7 @@ fn links_alike_in_one_target_are_two() {
 }
 
 #[test]
-fn standard_input_and_json_are_files_too() {
+fn apply_reads_json_from_standard_input() {
     let host = host();
     let json = "{\"version\": 1, \"attachments\": [{\"target\": \"netns:blue\", \"link\": \
                 \"br0\", \"address\": [\"10.1.0.5/24\"]}]}";
@@ -298,7 +298,7 @@ fn standard_input_and_json_are_files_too() {
 }
 
 #[test]
-fn two_hundred_containers_in_one_file() {
+fn apply_attaches_200_containers_from_one_file() {
     let host = Host::new();
     let mut file = "version: 1\nname: many\nbridges: {br0: }\nattachments:\n".to_owned();
     for n in 0..200 {
@@ -324,7 +324,7 @@ fn two_hundred_containers_in_one_file() {
 }
 
 #[test]
-fn a_signal_takes_back_one_target_and_says_what_stands() {
+fn a_signal_rolls_back_the_current_target_and_reports_the_rest() {
     let host = host();
     let file = "version: 1\nname: shop\nattachments:\n  netns:blue:\n    - {link: br0, address: \
                 auto, subnet: 10.1.0.0/24}\n  netns:red:\n    - {link: br0, address: auto, subnet: \

@@ -48,7 +48,7 @@ fn export(host: &Host) -> String {
 }
 
 #[test]
-fn a_file_is_planned_made_repaired_exported_and_pruned() {
+fn a_file_is_planned_applied_repaired_exported_and_pruned() {
     let host = host();
     let empty = host.kernel_snapshot();
     let before = snapshot(&host);
@@ -134,7 +134,7 @@ fn a_changed_file_changes_ports_and_networks() {
 }
 
 #[test]
-fn conflicts_are_told_with_their_place_before_any_change() {
+fn conflicts_are_reported_with_their_position_before_any_change() {
     let host = host();
     for line in [
         "network add old --tenant emca --subnet 10.9.0.0/24",

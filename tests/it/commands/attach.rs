@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::{ChildGuard, Host};
 
 #[test]
-fn a_missing_bridge_is_made_and_the_container_plugged_in() {
+fn attach_creates_a_missing_bridge_and_connects_the_container() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
@@ -27,7 +27,7 @@ fn a_missing_bridge_is_made_and_the_container_plugged_in() {
 }
 
 #[test]
-fn the_log_names_the_steps_under_their_crate() {
+fn debug_log_shows_steps_and_can_be_filtered_by_crate() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     let log = |options: &str, filter: Option<&str>| {
@@ -71,7 +71,7 @@ fn the_bridge_keeps_its_mac_when_ports_come_and_go() {
 }
 
 #[test]
-fn every_kind_of_target_is_the_same_namespace() {
+fn a_namespace_can_be_attached_by_name_path_or_pid() {
     for prefix in ["netns:blue", "path", "pid"] {
         let host = Host::new();
         let blue = host.add_container("blue");
@@ -132,7 +132,7 @@ fn json_has_stable_fields() {
 }
 
 #[test]
-fn list_and_show_tell_what_is_attached() {
+fn list_and_show_report_attachments() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("list")
@@ -161,7 +161,7 @@ fn list_and_show_tell_what_is_attached() {
 }
 
 #[test]
-fn a_path_by_another_way_is_the_same_target() {
+fn a_symlinked_namespace_path_is_the_same_target() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let way = host.directory().join("way");

@@ -46,7 +46,7 @@ fn backed_up() -> Host {
 }
 
 #[test]
-fn the_store_gets_back_what_the_host_has() {
+fn an_outdated_or_lost_store_gets_the_hosts_records_back() {
     let host = backed_up();
     let before = host.snapshot();
     for (damage, next) in [
@@ -69,7 +69,7 @@ fn the_store_gets_back_what_the_host_has() {
 }
 
 #[test]
-fn a_backup_is_noticed_that_comes_after_a_new_store() {
+fn a_backup_restored_over_a_new_store_is_detected() {
     let host = Host::new();
     host.add_container("web");
     host.add_container("db");
@@ -87,7 +87,7 @@ fn a_backup_is_noticed_that_comes_after_a_new_store() {
 }
 
 #[test]
-fn an_address_plugin_gives_nothing_out_twice() {
+fn ipam_plugin_allocates_no_address_twice_after_a_restore() {
     let host = Host::new();
     let blue = host.add_container("blue");
     all(&host, &["network add lab --subnet 10.0.0.0/24"]);
@@ -109,7 +109,7 @@ fn an_address_plugin_gives_nothing_out_twice() {
 }
 
 #[test]
-fn the_agent_needs_no_command() {
+fn agent_restores_missing_records_automatically() {
     let host = backed_up();
     let before = host.snapshot();
     let _agent = LoggingProcess::start(host.command("agent --no-dns"));
@@ -199,7 +199,7 @@ fn a_macvlan_in_mode_passthru_is_adopted_as_a_macvlan() {
 }
 
 #[test]
-fn so_are_the_links_of_tenants() {
+fn tenant_links_without_a_record_stay_and_are_adopted() {
     let host = Host::new();
     for name in ["web", "twin", "new"] {
         host.add_container(name);

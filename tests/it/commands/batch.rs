@@ -9,7 +9,7 @@ pub fn run_batch(host: &Host, lines: &str) -> RunOutput {
 }
 
 #[test]
-fn it_leaves_what_single_attaches_leave() {
+fn batch_has_the_same_result_as_single_attaches() {
     let host = Host::new();
     let _all = [host.add_container("blue"), host.add_container("red")];
     let lines = [
@@ -31,7 +31,7 @@ fn it_leaves_what_single_attaches_leave() {
 }
 
 #[test]
-fn a_line_that_cannot_be_read_stops_all_of_them() {
+fn an_invalid_line_rejects_the_whole_batch() {
     let host = Host::new();
     host.add_container("blue");
     let before = host.snapshot();
@@ -51,7 +51,7 @@ fn a_line_that_cannot_be_read_stops_all_of_them() {
 }
 
 #[test]
-fn one_that_fails_does_not_stop_the_rest() {
+fn a_failing_line_does_not_stop_the_others() {
     let host = Host::new();
     for name in ["a", "b", "c"] {
         host.add_container(name);

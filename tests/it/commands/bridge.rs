@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::Host;
 
 #[test]
-fn add_makes_what_was_asked_for_and_del_removes_it() {
+fn add_creates_the_requested_bridge_and_del_removes_it() {
     let host = Host::new();
     host.sh("ip link add port0 type veth peer name port1");
     let before = host.snapshot();
@@ -59,7 +59,7 @@ fn a_repeat_changes_only_the_options_that_it_names() {
 }
 
 #[test]
-fn one_that_an_attachment_made_becomes_permanent() {
+fn add_turns_an_automatic_bridge_into_a_permanent_one() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -73,7 +73,7 @@ fn one_that_an_attachment_made_becomes_permanent() {
 }
 
 #[test]
-fn one_in_use_stays() {
+fn del_refuses_a_bridge_in_use() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("bridge add lan0").status(0);
@@ -87,7 +87,7 @@ fn one_in_use_stays() {
 }
 
 #[test]
-fn one_that_is_not_netpipes_stays() {
+fn add_and_del_refuse_a_foreign_bridge() {
     let host = Host::new();
     host.sh("ip link add br0 address 02:00:00:00:00:01 type bridge");
     let before = host.snapshot();
@@ -102,7 +102,7 @@ fn one_that_is_not_netpipes_stays() {
 }
 
 #[test]
-fn ports_must_be_there_and_free() {
+fn add_refuses_missing_ports_and_ports_of_another_bridge() {
     let host = Host::new();
     host.sh("ip link add br9 address 02:00:00:00:00:01 type bridge && \
          ip link add port0 type veth peer name x && ip link set port0 master br9");
@@ -118,7 +118,7 @@ fn ports_must_be_there_and_free() {
 }
 
 #[test]
-fn without_a_mac_it_is_the_same_each_time_and_no_ports() {
+fn default_mac_is_stable_and_independent_of_ports() {
     let host = Host::new();
     let mac = || host.netpipe("bridge show lan0 --json").json()["mac"].clone();
     host.netpipe("bridge add lan0").status(0);
@@ -132,7 +132,7 @@ fn without_a_mac_it_is_the_same_each_time_and_no_ports() {
 }
 
 #[test]
-fn a_port_of_another_mtu_does_not_change_the_bridges() {
+fn a_ports_mtu_does_not_change_the_bridge_mtu() {
     let host = Host::new();
     host.sh("ip link add port0 mtu 1300 type veth peer name x");
     host.netpipe("bridge add lan0 --mtu 1400 --port port0").status(0);
@@ -141,7 +141,7 @@ fn a_port_of_another_mtu_does_not_change_the_bridges() {
 }
 
 #[test]
-fn list_is_a_table() {
+fn list_prints_a_table() {
     let host = Host::new();
     host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
     let table = host.netpipe("bridge list").status(0).out;
@@ -155,7 +155,7 @@ fn list_is_a_table() {
 }
 
 #[test]
-fn it_gets_no_address_that_a_container_on_it_has() {
+fn add_refuses_the_address_of_an_attached_container() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
@@ -170,7 +170,7 @@ fn it_gets_no_address_that_a_container_on_it_has() {
 }
 
 #[test]
-fn it_gets_the_address_of_a_container_that_is_gone() {
+fn add_accepts_the_address_of_a_removed_container() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
@@ -180,7 +180,7 @@ fn it_gets_the_address_of_a_container_that_is_gone() {
 }
 
 #[test]
-fn a_topology_moves_an_address_from_a_container_to_it() {
+fn apply_moves_an_address_from_a_container_to_its_bridge() {
     let host = Host::new();
     host.add_container("blue");
     let file = host.directory().join("lab.yaml");

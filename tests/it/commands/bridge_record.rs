@@ -18,7 +18,7 @@ fn plugged() -> (Host, Snapshot) {
 }
 
 #[test]
-fn after_a_boot_it_is_made_again_before_what_is_on_it() {
+fn repair_after_a_reboot_recreates_the_bridge_before_its_attachments() {
     let (host, before) = plugged();
     host.sh("ip link del lan0 && ip link set port0 down");
     fixtures::set_stale_boot_id_in_records(&host);
@@ -39,7 +39,7 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
 }
 
 #[test]
-fn one_target_is_repaired_with_its_bridge() {
+fn repairing_one_target_also_repairs_its_bridge() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
     fixtures::set_stale_boot_id_in_records(&host);
@@ -50,7 +50,7 @@ fn one_target_is_repaired_with_its_bridge() {
 }
 
 #[test]
-fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
+fn attach_after_a_reboot_recreates_the_recorded_bridge() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
     fixtures::set_stale_boot_id_in_records(&host);
@@ -60,7 +60,7 @@ fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
 }
 
 #[test]
-fn what_differs_is_told_and_mended() {
+fn check_reports_and_repairs_bridge_drift() {
     let (host, before) = plugged();
     for (damage, drift) in [
         ("ip address del 10.0.0.1/24 dev lan0", "address 10.0.0.1/24 is missing"),
@@ -76,7 +76,7 @@ fn what_differs_is_told_and_mended() {
 }
 
 #[test]
-fn vlan_filtering_comes_back_too() {
+fn repair_restores_vlan_filtering() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -92,7 +92,7 @@ fn vlan_filtering_comes_back_too() {
 }
 
 #[test]
-fn a_port_that_is_gone_does_not_hold_up_the_rest() {
+fn a_missing_port_does_not_block_other_repairs() {
     let (host, _) = plugged();
     host.sh("ip link del port0; ip address del 10.0.0.1/24 dev lan0");
     host.netpipe("check --repair")
@@ -109,7 +109,7 @@ fn a_port_that_is_gone_does_not_hold_up_the_rest() {
 }
 
 #[test]
-fn a_tunnel_that_was_given_as_a_port_leaves_the_bridge() {
+fn port_del_removes_a_tunnel_that_was_added_as_a_port() {
     if !needs("vxlan") {
         return;
     }
@@ -125,7 +125,7 @@ fn a_tunnel_that_was_given_as_a_port_leaves_the_bridge() {
 }
 
 #[test]
-fn one_that_is_gone_can_be_forgotten() {
+fn del_removes_the_record_of_a_missing_bridge() {
     let host = Host::new();
     host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
     host.sh("ip link del lan0");
@@ -147,7 +147,7 @@ fn one_that_is_gone_can_be_forgotten() {
 }
 
 #[test]
-fn more_that_is_asked_for_later_is_recorded_too() {
+fn addresses_added_later_are_recorded_too() {
     let host = Host::new();
     host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
     host.netpipe("bridge add lan0 --address 10.0.0.1/24,10.1.0.1/24").status(0);
@@ -158,7 +158,7 @@ fn more_that_is_asked_for_later_is_recorded_too() {
 }
 
 #[test]
-fn a_record_that_only_names_a_topology_stands() {
+fn an_old_record_with_only_a_topology_name_still_works() {
     let host = Host::new();
     let file = host.directory().join("lab.yaml");
     std::fs::write(&file, "version: 1\nname: lab\nbridges: {br0: {}}\n").unwrap();

@@ -16,7 +16,7 @@ fn attached() -> (Host, Container) {
 }
 
 #[test]
-fn what_is_as_recorded_is_ok() {
+fn check_reports_ok_without_drift() {
     let (host, _blue) = attached();
     let before = host.snapshot();
     for line in ["check", "check netns:blue", "check --repair"] {
@@ -55,12 +55,12 @@ fn damaged(on_host: bool, damage: &str, drift: &str) {
 }
 
 #[test]
-fn a_missing_pair() {
+fn a_missing_veth_pair_is_reported_and_repaired() {
     damaged(true, "ip link del END", "`END` is missing on the host");
 }
 
 #[test]
-fn a_renamed_interface() {
+fn a_renamed_interface_is_reported_and_repaired() {
     damaged(
         false,
         "ip link set eth1 down && ip link set eth1 name lost0",
@@ -69,30 +69,30 @@ fn a_renamed_interface() {
 }
 
 #[test]
-fn a_missing_bridge() {
+fn a_missing_bridge_is_reported_and_repaired() {
     damaged(true, "ip link del br0", "bridge `br0` is missing");
 }
 
 #[test]
-fn a_port_out_of_its_bridge() {
+fn a_port_removed_from_its_bridge_is_reported_and_repaired() {
     damaged(true, "ip link set END nomaster", "the host's end is not in bridge `br0`");
 }
 
 #[test]
-fn ends_that_are_down() {
+fn links_that_are_down_are_reported_and_repaired() {
     damaged(true, "ip link set END down", "`END` is down");
     damaged(true, "ip link set br0 down", "`br0` is down");
     damaged(false, "ip link set eth1 down", "`eth1` is down");
 }
 
 #[test]
-fn another_mtu() {
+fn a_changed_mtu_is_reported_and_repaired() {
     damaged(false, "ip link set eth1 mtu 1400", "the MTU of `eth1` is 1400, not 1500");
     damaged(true, "ip link set END mtu 1400", "the MTU of `END` is 1400, not 1500");
 }
 
 #[test]
-fn another_mac() {
+fn a_changed_mac_is_reported_and_repaired() {
     damaged(
         false,
         "ip link set eth1 address 02:00:00:00:00:99",
@@ -101,19 +101,19 @@ fn another_mac() {
 }
 
 #[test]
-fn missing_addresses() {
+fn missing_addresses_are_reported_and_repaired() {
     damaged(false, "ip address del 10.0.0.5/24 dev eth1", "address 10.0.0.5/24 is missing");
     damaged(false, "ip address del fd00::5/64 dev eth1", "address fd00::5/64 is missing");
 }
 
 #[test]
-fn missing_routes() {
+fn missing_routes_are_reported_and_repaired() {
     damaged(false, "ip route del default dev eth1", "route `default via 10.0.0.1` is missing");
     damaged(false, "ip route del 10.9.0.0/16", "route `10.9.0.0/16` is missing");
 }
 
 #[test]
-fn everything_at_once() {
+fn several_kinds_of_drift_are_repaired_at_once() {
     damaged(
         false,
         "ip address flush dev eth1 && ip link set eth1 down mtu 1300 address 02:00:00:00:00:99",
@@ -136,7 +136,7 @@ fn a_target_that_is_gone_cannot_be_repaired() {
 }
 
 #[test]
-fn a_new_namespace_gets_the_same_wiring() {
+fn repair_reattaches_a_recreated_namespace() {
     let (host, old) = attached();
     let mac = old.sh("cat /sys/class/net/eth1/address 2>/dev/null; ip -o link show eth1");
     let new = host.add_container("blue");
@@ -157,7 +157,7 @@ fn a_new_namespace_gets_the_same_wiring() {
 }
 
 #[test]
-fn only_the_target_named_is_looked_at() {
+fn check_with_a_target_ignores_other_targets() {
     let (host, _blue) = attached();
     let red = host.add_container("red");
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
@@ -204,7 +204,7 @@ fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
 }
 
 #[test]
-fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
+fn detach_restores_routes_and_sysctls_that_a_repair_replaced() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -221,7 +221,7 @@ fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
 }
 
 #[test]
-fn a_repair_in_place_that_fails_notes_nothing() {
+fn a_failed_in_place_repair_changes_nothing() {
     let (host, blue) = attached();
     blue.sh("ip route replace default via 192.168.7.7");
     let before = host.snapshot();
@@ -232,7 +232,7 @@ fn a_repair_in_place_that_fails_notes_nothing() {
 }
 
 #[test]
-fn a_setting_changed_since_is_set_again_in_place() {
+fn a_changed_sysctl_is_repaired_in_place() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe(
@@ -259,7 +259,7 @@ fn a_setting_changed_since_is_set_again_in_place() {
 }
 
 #[test]
-fn settings_that_two_attachments_disagree_about_are_left_alone() {
+fn repair_skips_a_sysctl_that_two_attachments_set_differently() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for (address, ttl) in [("10.0.0.5/24", 98), ("10.1.0.5/24", 99)] {
@@ -273,7 +273,7 @@ fn settings_that_two_attachments_disagree_about_are_left_alone() {
 }
 
 #[test]
-fn another_boot_may_give_the_same_cookie_again() {
+fn the_same_cookie_from_another_boot_counts_as_a_new_namespace() {
     let (host, _blue) = attached();
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
@@ -282,7 +282,7 @@ fn another_boot_may_give_the_same_cookie_again() {
 }
 
 #[test]
-fn another_process_of_the_same_id_is_a_stranger() {
+fn a_reused_pid_is_not_treated_as_the_same_target() {
     let host = Host::new();
     let old = host.add_container("old");
     let own = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
@@ -311,7 +311,7 @@ fn another_process_of_the_same_id_is_a_stranger() {
 }
 
 #[test]
-fn one_odd_target_does_not_hide_the_others() {
+fn an_invalid_target_does_not_hide_the_others() {
     let (host, _blue) = attached();
     let odd = host.add_container("odd");
     host.netpipe("attach netns:odd br0 10.0.0.6/24").status(0);
@@ -325,7 +325,7 @@ fn one_odd_target_does_not_hide_the_others() {
 }
 
 #[test]
-fn a_link_of_that_name_that_is_somebody_elses_is_left_alone() {
+fn repair_leaves_a_foreign_link_of_the_same_name_alone() {
     let (host, _blue) = attached();
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let end = end.as_str().unwrap();
@@ -337,7 +337,7 @@ fn a_link_of_that_name_that_is_somebody_elses_is_left_alone() {
 }
 
 #[test]
-fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
+fn repair_recreates_a_link_deleted_while_it_waits_for_a_lock() {
     let (host, _blue) = attached();
     let before = host.snapshot();
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
@@ -356,7 +356,7 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
 }
 
 #[test]
-fn an_address_that_failed_duplicate_detection_is_not_there() {
+fn an_address_that_failed_dad_counts_as_drift() {
     let host = Host::new();
     let (a, b) = (host.add_container("a"), host.add_container("b"));
     host.netpipe("bridge add br0 --address fd00::1/64").status(0);

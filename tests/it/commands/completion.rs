@@ -17,7 +17,7 @@ echo "${COMPREPLY[*]}"
 "#;
 
 #[test]
-fn names_of_the_host_are_offered() {
+fn bash_completes_the_names_of_objects_on_the_host() {
     let host = Host::new();
     host.add_container("web");
     host.sh("ip link add up0 type veth peer name down0");

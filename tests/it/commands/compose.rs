@@ -56,7 +56,7 @@ fn metadata_names_every_option() {
 }
 
 #[test]
-fn up_tells_what_it_made_and_another_one_only_what_there_is() {
+fn up_reports_created_objects_and_a_repeat_only_the_environment() {
     let host = Host::new();
     let before = host.snapshot();
     let environment = [
@@ -110,7 +110,7 @@ fn up_tells_what_it_made_and_another_one_only_what_there_is() {
 }
 
 #[test]
-fn a_dry_run_prints_the_commands_that_come_to_the_same() {
+fn dry_run_prints_the_equivalent_commands() {
     let host = Host::new();
     let shown = host.netpipe(UP.replace(" net", " --dry-run net").as_str());
     let shown = shown.status(0).out;
@@ -132,7 +132,7 @@ fn a_dry_run_prints_the_commands_that_come_to_the_same() {
 }
 
 #[test]
-fn what_others_made_is_used_and_left() {
+fn existing_objects_are_used_and_left_unchanged() {
     let host = Host::new();
     host.netpipe("bridge add br-lamp --address 10.50.0.1/24").status(0);
     host.netpipe("network add lamp --bridge br-lamp --subnet 10.50.0.0/24 --gateway 10.50.0.1")
@@ -151,7 +151,7 @@ fn what_others_made_is_used_and_left() {
 }
 
 #[test]
-fn what_others_made_in_its_place_is_left() {
+fn down_keeps_a_bridge_that_was_recreated_by_hand() {
     let host = Host::new();
     host.netpipe(UP).status(0);
     host.netpipe("bridge del br-lamp").status(0);
@@ -172,7 +172,7 @@ fn what_others_made_in_its_place_is_left() {
 
 /// A bridge that attachments created stays while they or the project need it.
 #[test]
-fn a_bridge_of_attachments_becomes_the_projects() {
+fn up_takes_over_an_automatic_bridge() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br-lamp 10.50.0.5/24 --network lamp --no-announce").status(0);
@@ -190,7 +190,7 @@ fn a_bridge_of_attachments_becomes_the_projects() {
 }
 
 #[test]
-fn the_first_service_to_leave_hands_on_to_the_next() {
+fn down_passes_shared_objects_to_the_next_service() {
     let host = Host::new();
     let verb = |verb: &str, project: &str, options: &str| {
         let line = format!("compose --project-name={project} {verb} {options} net");
@@ -226,7 +226,7 @@ fn options_may_change_after_a_crash() {
 }
 
 #[test]
-fn an_address_of_a_service_is_used() {
+fn attach_with_reserved_uses_a_services_address() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe(UP).status(0);
@@ -254,7 +254,7 @@ fn an_address_of_a_service_is_used() {
 }
 
 #[test]
-fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
+fn an_address_in_use_at_down_is_freed_on_detach() {
     let host = Host::new();
     host.add_container("blue");
     let before = host.snapshot();
@@ -279,7 +279,7 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
 
 /// In an external network, `down` leaves the service's address to the attachment that uses it.
 #[test]
-fn an_address_of_anothers_network_is_left_to_its_user() {
+fn down_leaves_an_address_in_an_external_network_to_its_attachment() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("bridge add br-x").status(0);
@@ -299,7 +299,7 @@ fn an_address_of_anothers_network_is_left_to_its_user() {
 
 /// The service's record identifies its bridge by the link index, which a repair changes.
 #[test]
-fn a_repaired_bridge_still_goes_with_its_service() {
+fn down_removes_a_bridge_that_was_repaired() {
     let host = Host::new();
     host.netpipe("compose --project-name=lamp up --bridge=br-lamp net").status(0);
     host.sh("ip link del br-lamp");

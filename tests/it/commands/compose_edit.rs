@@ -102,7 +102,7 @@ fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
 }
 
 #[test]
-fn what_down_had_to_leave_is_edited_in_place() {
+fn up_edits_in_place_a_bridge_that_down_had_to_keep() {
     let host = Host::new();
     let web = host.add_container("web");
     run_up(&host, "--bridge=br0 --bridge-address=10.0.0.254/24").status(0);
@@ -169,7 +169,7 @@ fn an_edit_restores_the_links_that_a_reboot_has_removed() {
 }
 
 #[test]
-fn a_network_that_another_service_has_edited_goes_with_the_project() {
+fn down_removes_a_network_that_another_service_has_edited() {
     let host = Host::new();
     for line in [
         "up --network=shop --subnet=10.5.0.0/24 one",
@@ -277,7 +277,7 @@ fn up_names_the_addresses_that_it_frees() {
 }
 
 #[test]
-fn the_dry_run_of_an_edit_shows_what_goes() {
+fn dry_run_of_an_edit_shows_the_removals() {
     let host = Host::new();
     let options = "--bridge=br0 --bridge-address=10.0.0.254/24 --network=shop \
                    --subnet=10.0.0.0/24 --address=spare=auto";

@@ -3,7 +3,7 @@
 use crate::support::Host;
 
 #[test]
-fn a_detach_leaves_nothing_of_it() {
+fn detach_leaves_nothing_behind() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     let before = host.snapshot();
@@ -18,7 +18,7 @@ fn a_detach_leaves_nothing_of_it() {
 }
 
 #[test]
-fn what_is_detached_already_stays_so() {
+fn detach_succeeds_when_nothing_is_attached() {
     let host = Host::new();
     host.add_container("blue");
     for line in ["detach netns:blue", "detach netns:blue eth7", "detach netns:blue --all"] {
@@ -29,7 +29,7 @@ fn what_is_detached_already_stays_so() {
 }
 
 #[test]
-fn what_is_attached_is_told_of_an_interface_that_is_not() {
+fn detach_of_an_unknown_interface_lists_the_attached_ones() {
     let host = Host::new();
     host.add_container("blue");
     for n in [1, 2] {
@@ -41,7 +41,7 @@ fn what_is_attached_is_told_of_an_interface_that_is_not() {
 }
 
 #[test]
-fn what_is_gone_is_no_typing_error_for_its_sibling() {
+fn a_removed_target_is_not_mistaken_for_a_typo_of_a_similar_name() {
     let host = Host::new();
     let one = host.add_container("blue1");
     for name in ["blue2", "shop-blue1", "green"] {
@@ -52,7 +52,7 @@ fn what_is_gone_is_no_typing_error_for_its_sibling() {
 }
 
 #[test]
-fn a_second_target_is_no_interface() {
+fn a_second_target_in_place_of_the_interface_is_refused() {
     let host = Host::new();
     for name in ["blue", "red"] {
         host.add_container(name);
@@ -69,7 +69,7 @@ fn a_second_target_is_no_interface() {
 }
 
 #[test]
-fn one_of_several_has_to_be_named() {
+fn detach_needs_an_interface_name_if_there_are_several() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for n in [1, 2] {
@@ -153,7 +153,7 @@ fn a_bridge_with_a_link_on_top_stays() {
 }
 
 #[test]
-fn a_route_that_cannot_come_back_holds_nothing() {
+fn an_unrestorable_route_does_not_block_detach() {
     let host = Host::new();
     let blue = host.add_container("blue");
     blue.sh("ip link add d0 type veth peer name d1 && ip link set d0 up && ip link set d1 up");
@@ -178,7 +178,7 @@ fn links_of_similar_names_stay() {
 }
 
 #[test]
-fn a_bridge_that_got_another_use_stays() {
+fn detach_keeps_an_automatic_bridge_that_has_gained_an_address() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -202,7 +202,7 @@ fn a_bridge_that_was_there_before_stays() {
 }
 
 #[test]
-fn one_that_was_killed_shows_as_detaching_until_it_is_finished() {
+fn a_killed_detach_shows_as_detaching_until_gc_finishes_it() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);

@@ -6,7 +6,7 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::{Host, needs};
 
 #[test]
-fn dockers_words_are_commands() {
+fn docker_verbs_work_as_aliases() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("network create lan --bridge br0 --subnet 10.0.0.0/24").status(0);
@@ -37,7 +37,7 @@ fn dockers_words_are_commands() {
 }
 
 #[test]
-fn the_help_is_a_map_with_topics() {
+fn help_is_a_short_overview_with_topics() {
     let host = Host::new();
     let map = host.netpipe("--help").status(0).stdout_lacks("--kv").out;
     assert!(map.lines().count() <= 60, "{map}");
@@ -49,7 +49,7 @@ fn the_help_is_a_map_with_topics() {
 }
 
 #[test]
-fn a_network_with_nothing_but_a_name_is_a_tenant() {
+fn network_create_with_only_a_name_creates_a_tenant() {
     if !needs("nftables") {
         return;
     }
@@ -97,7 +97,7 @@ fn a_network_gives_all_its_containers_a_default_route() {
 }
 
 #[test]
-fn shape_takes_the_only_interface() {
+fn shape_defaults_to_the_only_interface() {
     if !needs("tbf") {
         return;
     }
@@ -112,7 +112,7 @@ fn shape_takes_the_only_interface() {
 }
 
 #[test]
-fn trace_takes_a_name_of_the_dns_with_a_port() {
+fn trace_accepts_a_dns_name_with_a_port() {
     let host = Host::new();
     let [_, red] = ["blue", "red"].map(|name| host.add_container(name));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -134,7 +134,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
 }
 
 #[test]
-fn a_shell_is_offered_commands_topics_and_all_names() {
+fn completion_offers_commands_topics_and_names() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --alias www").status(0);
@@ -158,7 +158,7 @@ fn a_shell_is_offered_commands_topics_and_all_names() {
 }
 
 #[test]
-fn the_screens_fit_and_have_addresses_and_times() {
+fn output_fits_the_terminal_and_shows_addresses_and_times() {
     let host = Host::new();
     let name = "a-rather-long-name-of-a-project-and-of-its-service-1";
     host.add_container(name);

@@ -77,7 +77,7 @@ fn every_check_has_the_same_fields() {
 }
 
 #[test]
-fn nothing_on_the_host_changes() {
+fn doctor_changes_nothing_on_the_host() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     let mounts = || host.sh("cat /proc/self/mountinfo");
@@ -89,7 +89,7 @@ fn nothing_on_the_host_changes() {
 }
 
 #[test]
-fn a_kind_is_ok_if_ip_can_make_it() {
+fn a_link_kind_is_ok_if_ip_can_create_it() {
     let host = Host::new();
     let all = doctor(&host);
     for (kind, arguments) in [
@@ -122,7 +122,7 @@ fn a_kind_is_ok_if_ip_can_make_it() {
 }
 
 #[test]
-fn a_discipline_is_ok_if_tc_can_use_it() {
+fn a_qdisc_is_ok_if_tc_can_add_it() {
     let host = Host::new();
     let all = doctor(&host);
     for (kind, arguments) in
@@ -145,7 +145,7 @@ fn a_discipline_is_ok_if_tc_can_use_it() {
 }
 
 #[test]
-fn settings_and_mounts_are_read_from_this_host() {
+fn sysctls_and_mounts_are_read_from_this_host() {
     let host = Host::new();
     host.sh("echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter");
     let before = doctor(&host);
@@ -166,7 +166,7 @@ fn settings_and_mounts_are_read_from_this_host() {
 }
 
 #[test]
-fn what_keeps_netpipe_from_working_is_bad() {
+fn missing_capabilities_and_a_corrupt_store_are_rated_bad() {
     let host = Host::new();
     let run = host.command("doctor --json").with_uid(65534).run().status(1);
     let error = run.err.clone();
@@ -185,7 +185,7 @@ fn what_keeps_netpipe_from_working_is_bad() {
 }
 
 #[test]
-fn people_get_a_table_with_fixes_below() {
+fn doctor_prints_a_table_with_fixes_below_the_rows() {
     let host = Host::new();
     host.sh("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
     let run = host.netpipe("doctor").status(0).stderr("");
@@ -198,7 +198,7 @@ fn people_get_a_table_with_fixes_below() {
 }
 
 #[test]
-fn people_see_what_matters_and_a_verdict() {
+fn default_output_shows_only_relevant_checks_and_a_verdict() {
     let host = Host::new();
     let short = host.netpipe("doctor").status(0);
     let short = short.stdout_has("\nstore ").stdout_has("\nagent ");
@@ -221,7 +221,7 @@ fn people_see_what_matters_and_a_verdict() {
 }
 
 #[test]
-fn a_drop_policy_is_told_with_its_fix_apart() {
+fn a_drop_policy_is_reported_with_a_separate_fix() {
     let host = Host::new();
     host.sh("nft add table bridge l2");
     host.sh("nft 'add chain bridge l2 crossing { type filter hook forward priority 0 ; policy drop ; }'");

@@ -20,7 +20,7 @@ fn nothing_is_changed_or_reserved() {
 }
 
 #[test]
-fn the_commands_make_the_same() {
+fn printed_commands_have_the_same_effect_as_attach() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -67,7 +67,7 @@ fn json_is_a_list_of_commands() {
 }
 
 #[test]
-fn of_what_is_there_already_it_prints_nothing() {
+fn dry_run_of_an_existing_attachment_prints_nothing() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -76,7 +76,7 @@ fn of_what_is_there_already_it_prints_nothing() {
 }
 
 #[test]
-fn the_host_end_is_up_before_the_containers() {
+fn host_end_is_set_up_before_the_container_end() {
     let host = Host::new();
     host.add_container("blue");
     let commands = host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run").status(0).out;
@@ -90,7 +90,7 @@ fn the_host_end_is_up_before_the_containers() {
 }
 
 #[test]
-fn a_replacement_takes_down_what_was_there_first() {
+fn dry_run_of_a_replacement_removes_the_old_attachment_first() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -128,7 +128,7 @@ fn two_attachments() -> (Host, Container) {
 }
 
 #[test]
-fn the_commands_of_a_detach_leave_the_same() {
+fn printed_commands_have_the_same_effect_as_detach() {
     for line in ["detach netns:blue --all", "detach netns:blue eth2"] {
         let (host, _blue) = two_attachments();
         let before = host.snapshot();
@@ -146,7 +146,7 @@ fn the_commands_of_a_detach_leave_the_same() {
 }
 
 #[test]
-fn a_detach_leaves_a_bridge_that_stays() {
+fn dry_run_of_detach_keeps_a_bridge_that_is_still_needed() {
     let (host, _blue) = two_attachments();
     host.add_container("red");
     let commands = || {
@@ -167,7 +167,7 @@ fn a_detach_leaves_a_bridge_that_stays() {
 }
 
 #[test]
-fn of_a_target_that_is_gone_the_bridge_goes_as_well() {
+fn dry_run_of_detach_deletes_the_bridge_of_a_removed_target() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -176,7 +176,7 @@ fn of_a_target_that_is_gone_the_bridge_goes_as_well() {
 }
 
 #[test]
-fn no_store_is_made_for_it() {
+fn dry_run_creates_no_store() {
     let host = Host::new();
     host.add_container("blue");
     for line in [
@@ -203,7 +203,7 @@ fn a_refused_bridge_has_the_error_of_the_real_command() {
 }
 
 #[test]
-fn a_repair_is_announced() {
+fn dry_run_of_attach_shows_a_pending_repair() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24";

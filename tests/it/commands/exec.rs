@@ -9,7 +9,7 @@ fn exec(host: &Host, args: &[&str]) -> RunOutput {
 }
 
 #[test]
-fn the_exit_status_is_the_programs() {
+fn exec_passes_on_the_programs_exit_status() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     exec(&host, &["true"]).status(0).stdout("").stderr("");
@@ -22,7 +22,7 @@ fn the_exit_status_is_the_programs() {
 }
 
 #[test]
-fn what_cannot_be_run_has_the_shells_status() {
+fn a_program_that_cannot_run_exits_126_or_127() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     exec(&host, &["no-such-program"])
@@ -38,7 +38,7 @@ fn what_cannot_be_run_has_the_shells_status() {
 }
 
 #[test]
-fn the_program_sees_the_targets_links_and_what_is_mounted_below_sys() {
+fn program_sees_the_targets_links_and_the_mounts_under_sys() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -69,7 +69,7 @@ fn the_hosts_mounts_stay_as_they_are() {
 }
 
 #[test]
-fn files_of_etc_netns_lie_over_those_of_etc() {
+fn files_in_etc_netns_override_those_in_etc() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     host.sh("cp -a /etc /run/etc && mount --bind /run/etc /etc && rm -f /etc/resolv.conf \
@@ -83,7 +83,7 @@ fn files_of_etc_netns_lie_over_those_of_etc() {
 }
 
 #[test]
-fn signals_do_what_they_do_to_any_program() {
+fn program_inherits_no_ignored_or_caught_signals() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     let report = exec(&host, &["grep", "-E", "Sig(Ign|Cgt)", "/proc/self/status"]).status(0);
@@ -107,7 +107,7 @@ fn the_hosts_own_namespace_and_missing_targets_are_refused() {
 }
 
 #[test]
-fn without_privilege_it_says_what_is_needed() {
+fn exec_without_privileges_reports_that_it_needs_root() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh("rm /run/netns/blue && touch /run/netns/blue");

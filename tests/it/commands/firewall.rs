@@ -40,7 +40,7 @@ fn traffic_of_both_families_passes_dockers_drop_policy() {
 }
 
 #[test]
-fn without_the_rule_it_does_not() {
+fn no_firewall_leaves_traffic_blocked_by_dockers_drop_policy() {
     if !needs("br_netfilter") {
         return;
     }
@@ -53,7 +53,7 @@ fn without_the_rule_it_does_not() {
 }
 
 #[test]
-fn a_host_without_such_a_policy_gets_no_rule() {
+fn a_host_without_a_drop_policy_gets_no_rule() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -61,7 +61,7 @@ fn a_host_without_such_a_policy_gets_no_rule() {
 }
 
 #[test]
-fn a_rule_of_somebody_elses_stays() {
+fn a_foreign_rule_is_kept() {
     if !needs("br_netfilter") {
         return;
     }
@@ -74,7 +74,7 @@ fn a_rule_of_somebody_elses_stays() {
 }
 
 #[test]
-fn what_the_administrator_drops_stays_dropped() {
+fn administrators_drop_rules_take_precedence() {
     if !needs("br_netfilter") {
         return;
     }
@@ -129,7 +129,7 @@ fn a_lost_rule_is_drift_and_repaired() {
 }
 
 #[test]
-fn a_bridge_that_is_filtered_by_its_own_setting_gets_the_rule_too() {
+fn a_bridge_with_nf_call_iptables_gets_the_rule_too() {
     if !needs("br_netfilter") {
         return;
     }
@@ -186,7 +186,7 @@ const BOTH: &str = "attach netns:blue br0 10.0.0.5/24 fd00::5/64";
 const LEGACY: &str = "iptables-legacy -w 10 -S; ip6tables-legacy -w 10 -S";
 
 #[test]
-fn one_rule_that_is_refused_takes_the_other_along() {
+fn a_failed_ipv6_rule_rolls_back_the_ipv4_rule() {
     if !needs("br_netfilter") {
         return;
     }
@@ -207,7 +207,7 @@ fn one_rule_that_is_refused_takes_the_other_along() {
 }
 
 #[test]
-fn a_ctrl_c_does_not_end_what_edits_the_rules() {
+fn iptables_runs_in_its_own_process_group_to_survive_ctrl_c() {
     if !needs("br_netfilter") {
         return;
     }
@@ -223,7 +223,7 @@ fn a_ctrl_c_does_not_end_what_edits_the_rules() {
 }
 
 #[test]
-fn a_tunnel_keeps_no_rule() {
+fn a_tunnel_alone_does_not_keep_the_bridges_rule() {
     if !needs("br_netfilter") || !needs("vxlan") {
         return;
     }
@@ -255,7 +255,7 @@ fn reading_the_legacy_tables_without_their_save_program_takes_no_lock() {
 }
 
 #[test]
-fn attach_trace_and_doctor_give_one_advice_until_it_is_followed() {
+fn attach_trace_and_doctor_suggest_the_same_fix_until_it_is_applied() {
     if !needs("br_netfilter") {
         return;
     }
@@ -281,7 +281,7 @@ fn drop_in(host: &Host, family: &str, hook: &str) {
 }
 
 #[test]
-fn no_command_is_advised_that_opens_all_bridges() {
+fn suggested_fix_never_opens_all_bridges() {
     let host = Host::new();
     drop_in(&host, "bridge", "forward");
     let said = host.netpipe("bridge add br0").status(0).err;
@@ -290,7 +290,7 @@ fn no_command_is_advised_that_opens_all_bridges() {
 }
 
 #[test]
-fn a_tunnel_is_advised_only_for_its_peers_or_its_underlay() {
+fn suggested_tunnel_rules_allow_only_its_peers_or_underlay() {
     if !needs("iptables") {
         return;
     }

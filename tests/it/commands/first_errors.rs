@@ -56,7 +56,7 @@ fn attach_warns_only_while_a_restart_would_lose_the_link() {
 }
 
 #[test]
-fn the_network_of_a_link_is_known_to_every_view() {
+fn show_and_status_report_the_unregistered_network_of_a_link() {
     let host = Host::new();
     let _containers = ["a", "b"].map(|name| host.add_container(name));
     host.netpipe("attach netns:a br0 10.0.0.5/24").status(0);
@@ -79,7 +79,7 @@ fn the_network_of_a_link_is_known_to_every_view() {
 }
 
 #[test]
-fn common_mistakes_are_told_in_dockers_words() {
+fn common_mistakes_get_docker_style_errors() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let typo = format!("{}x", web.name);

@@ -6,7 +6,7 @@ use crate::checkout;
 use crate::support::{Host, fixtures};
 
 #[test]
-fn with_nothing_to_do_nothing_is_changed() {
+fn gc_changes_nothing_when_there_is_nothing_to_collect() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
@@ -45,7 +45,7 @@ fn gc_after(host: &Host, line: &str, point: u32, says: &str) -> Vec<(String, Str
 }
 
 #[test]
-fn what_was_settled_is_named_for_what_it_is() {
+fn gc_reports_how_it_resolved_each_interrupted_command() {
     let host = Host::new();
     host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1 --no-announce";
@@ -72,7 +72,7 @@ fn what_was_settled_is_named_for_what_it_is() {
 }
 
 #[test]
-fn a_preview_says_the_same_and_changes_nothing() {
+fn dry_run_reports_the_same_and_changes_nothing() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.add_container("red");
@@ -91,7 +91,7 @@ fn a_preview_says_the_same_and_changes_nothing() {
 }
 
 #[test]
-fn a_bridge_that_was_not_marked_yet_is_known() {
+fn a_bridge_left_unmarked_by_a_killed_attach_is_recognised() {
     let host = Host::new();
     for name in ["blue", "red"] {
         host.add_container(name);
@@ -122,7 +122,7 @@ fn a_namespace_that_is_gone_is_released() {
 }
 
 #[test]
-fn another_namespace_under_the_old_name_is_not_the_old_one() {
+fn gc_releases_the_record_of_a_recreated_namespace() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -134,7 +134,7 @@ fn another_namespace_under_the_old_name_is_not_the_old_one() {
 }
 
 #[test]
-fn what_was_made_before_a_reboot_is_released() {
+fn gc_releases_attachments_from_before_a_reboot() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -173,7 +173,7 @@ fn links_rules_and_addresses_without_a_record_are_removed_by_force() {
 }
 
 #[test]
-fn what_others_made_stays() {
+fn gc_keeps_foreign_links() {
     let host = Host::new();
     host.sh("ip link add npdeadbeef0000 type veth peer name x && \
          ip link add br0 address 02:00:00:00:00:01 type bridge && \
@@ -195,7 +195,7 @@ fn another_hosts_records_stay() {
 }
 
 #[test]
-fn json_lists_what_was_done() {
+fn json_lists_the_actions_taken() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -218,7 +218,7 @@ fn another_hosts_links_stay() {
 }
 
 #[test]
-fn what_was_attached_from_another_namespace_is_not_judged() {
+fn attachments_of_another_host_namespace_are_left_alone() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -247,7 +247,7 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
 }
 
 #[test]
-fn a_removed_container_does_not_hold_up_the_removal_of_its_network() {
+fn a_removed_container_does_not_block_deleting_its_network() {
     let host = Host::new();
     for removal in ["network del shop", "tenant del shop"] {
         host.netpipe("network add shop --ipv6").status(0);

@@ -62,7 +62,7 @@ pub fn run_gc_racing_with_write(
 }
 
 #[test]
-fn the_link_of_an_attach_under_way_stays() {
+fn gc_keeps_the_link_of_an_attach_in_progress() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -76,7 +76,7 @@ fn the_link_of_an_attach_under_way_stays() {
 }
 
 #[test]
-fn the_rule_of_an_attach_under_way_stays() {
+fn gc_keeps_the_firewall_rule_of_an_attach_in_progress() {
     let host = Host::new();
     host.add_container("blue");
     fixtures::add_docker_firewall(&host);
@@ -94,7 +94,7 @@ fn the_rule_of_an_attach_under_way_stays() {
 }
 
 #[test]
-fn the_bridge_of_an_attach_under_way_stays() {
+fn gc_keeps_the_bridge_of_an_attach_in_progress() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);

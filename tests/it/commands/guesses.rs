@@ -69,7 +69,7 @@ fn exact_gives_the_gateway_of_a_network_that_was_added_later() {
 }
 
 #[test]
-fn an_internal_network_names_the_way_to_keep_ports() {
+fn an_internal_network_suggests_options_that_allow_published_ports() {
     if !needs("nftables") {
         return;
     }

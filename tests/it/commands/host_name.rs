@@ -14,7 +14,7 @@ fn named(host: &Host, name: &str, line: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn its_own_store_keeps_the_name_that_it_had() {
+fn a_renamed_host_keeps_its_old_name_in_the_local_store() {
     let host = Host::new();
     host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1";

@@ -3,7 +3,7 @@
 use crate::support::{Host, fixtures};
 
 #[test]
-fn the_same_again_changes_nothing() {
+fn repeating_an_attach_changes_nothing() {
     let host = Host::new();
     fixtures::add_default_uplink(&host.add_container("blue"));
     let line = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 --mtu 1400 --mac U:x \
@@ -20,7 +20,7 @@ fn the_same_again_changes_nothing() {
 }
 
 #[test]
-fn the_same_bare_link_or_pool_address_again_changes_nothing() {
+fn repeating_an_attach_with_none_or_auto_changes_nothing() {
     let host = Host::new();
     let _all = [host.add_container("blue"), host.add_container("red")];
     for line in ["attach netns:blue br0 none", "attach netns:red br0 auto --subnet 10.0.0.0/24"] {
@@ -32,7 +32,7 @@ fn the_same_bare_link_or_pool_address_again_changes_nothing() {
 }
 
 #[test]
-fn a_different_one_names_the_difference_and_is_refused_for_another_link() {
+fn a_changed_attach_reports_the_difference_and_refuses_another_link() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --mac 02:00:00:00:00:01").status(0);
@@ -88,7 +88,7 @@ fn a_further_address_is_added() {
 }
 
 #[test]
-fn what_somebody_broke_is_repaired_by_the_same_request() {
+fn repeating_an_attach_repairs_drift() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24 fd00::5/64";
@@ -103,7 +103,7 @@ fn what_somebody_broke_is_repaired_by_the_same_request() {
 }
 
 #[test]
-fn a_new_namespace_under_the_old_name_is_attached_anew() {
+fn repeating_an_attach_reattaches_a_recreated_namespace() {
     let host = Host::new();
     host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24";
@@ -115,7 +115,7 @@ fn a_new_namespace_under_the_old_name_is_attached_anew() {
 }
 
 #[test]
-fn what_is_not_registered_is_not_extended_by_what_is() {
+fn an_unregistered_attachment_cannot_gain_a_registered_address() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --no-register").status(0);

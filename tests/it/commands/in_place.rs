@@ -86,7 +86,7 @@ fn auto_keeps_its_address_also_on_a_new_interface() {
 }
 
 #[test]
-fn displaced_default_routes_come_back() {
+fn replaced_default_routes_are_restored() {
     let host = Host::new();
     let web = host.add_container("web");
     fixtures::add_default_uplink(&web);
@@ -173,7 +173,7 @@ fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
 }
 
 #[test]
-fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
+fn a_port_with_a_small_mtu_keeps_the_bridges_ipv6_sysctls() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("bridge add br0").status(0);
@@ -184,7 +184,7 @@ fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
 }
 
 #[test]
-fn a_narrow_port_costs_its_bridge_no_ipv6_address() {
+fn a_port_with_a_small_mtu_keeps_the_bridges_ipv6_addresses() {
     let host = Host::new();
     let web = host.add_container("web");
     host.netpipe("bridge add br0 --address fd00::1/64").status(0);

@@ -10,7 +10,7 @@ fn scene() -> (Host, Container) {
 }
 
 #[test]
-fn routes_rules_and_queues_are_those_of_the_target() {
+fn route_rule_and_tc_run_in_the_target() {
     let (host, blue) = scene();
     let before = host.snapshot();
     for (add, show, piece, del) in [
@@ -45,7 +45,7 @@ fn routes_rules_and_queues_are_those_of_the_target() {
 }
 
 #[test]
-fn the_exit_status_and_the_words_are_the_programs() {
+fn arguments_errors_and_exit_status_are_passed_through() {
     let (host, _blue) = scene();
     host.netpipe("route netns:blue add 10.9.0.0/24 via 192.0.2.1")
         .status(2)

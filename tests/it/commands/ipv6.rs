@@ -37,7 +37,7 @@ fn a_namespace_with_ipv6_turned_off_gets_it_for_this_link_alone() {
 }
 
 #[test]
-fn ipv6_added_later_is_taken_back_as_well() {
+fn detach_restores_disable_ipv6_after_ipv6_was_added_later() {
     let host = Host::new();
     let blue = host.add_container("blue");
     blue.sh(
@@ -51,7 +51,7 @@ fn ipv6_added_later_is_taken_back_as_well() {
 }
 
 #[test]
-fn advertised_routers_are_not_followed() {
+fn router_advertisements_are_ignored_by_default() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh("echo 1 > /proc/sys/net/ipv6/conf/default/accept_ra");
@@ -79,7 +79,7 @@ fn advertised_routers_are_not_followed() {
 }
 
 #[test]
-fn a_link_too_small_for_ipv6_can_be_made() {
+fn attach_accepts_an_mtu_too_small_for_ipv6() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let before = host.snapshot();
@@ -93,7 +93,7 @@ fn a_link_too_small_for_ipv6_can_be_made() {
 }
 
 #[test]
-fn a_link_local_address_is_on_any_link() {
+fn a_link_local_address_does_not_conflict_with_other_links() {
     let host = Host::new();
     let blue = host.add_container("blue");
     crate::support::fixtures::add_default_uplink(&blue);
@@ -103,7 +103,7 @@ fn a_link_local_address_is_on_any_link() {
 
 /// /proc/sys is read-only when netpipe itself runs in a container.
 #[test]
-fn a_read_only_proc_is_enough_where_nothing_has_to_be_set() {
+fn a_read_only_proc_works_if_no_sysctl_must_change() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("bridge add br0").status(0);

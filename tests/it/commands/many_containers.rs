@@ -11,7 +11,7 @@ fn addresses(run: RunOutput) -> Vec<String> {
 }
 
 #[test]
-fn detach_all_of_sixty_four() {
+fn detach_all_removes_64_attachments() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let before = host.snapshot();
@@ -70,7 +70,7 @@ fn every_line_of_a_batch_is_attached() {
 }
 
 #[test]
-fn a_port_that_learns_keeps_nobody_else_waiting() {
+fn an_attach_waiting_for_stp_does_not_block_others() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::Host;
 
 #[test]
-fn ip_netns_sees_what_netpipe_makes() {
+fn ip_netns_sees_namespaces_that_netpipe_creates() {
     let host = Host::new();
     host.netpipe("netns add lab").status(0).stdout("created: netns lab\n").stderr("");
     assert_eq!(host.sh("ip netns list").trim(), "lab");
@@ -18,7 +18,7 @@ fn ip_netns_sees_what_netpipe_makes() {
 }
 
 #[test]
-fn netpipe_sees_what_ip_netns_makes() {
+fn netpipe_sees_namespaces_that_ip_netns_creates() {
     let host = Host::new();
     host.sh("ip netns add a && ip netns add b");
     let mounts = || host.sh("grep -c ' /run/netns ' /proc/self/mountinfo");
@@ -37,7 +37,7 @@ fn netpipe_sees_what_ip_netns_makes() {
 }
 
 #[test]
-fn a_name_is_taken_once() {
+fn add_refuses_an_existing_name() {
     let host = Host::new();
     host.netpipe("netns add lab").status(0);
     let inode = || host.sh("stat -L -c %i /run/netns/lab");
@@ -49,7 +49,7 @@ fn a_name_is_taken_once() {
 }
 
 #[test]
-fn what_is_not_there_is_not_found() {
+fn missing_namespaces_and_invalid_names_are_refused() {
     let host = Host::new();
     host.netpipe("netns del none").status(4).stderr_has("hint: `netpipe netns list`");
     for bad in ["", "..", "a/b", "-x"] {
@@ -59,7 +59,7 @@ fn what_is_not_there_is_not_found() {
 }
 
 #[test]
-fn one_with_attachments_stays() {
+fn del_refuses_a_namespace_with_attachments() {
     let host = Host::new();
     host.netpipe("netns add lab").status(0);
     host.netpipe("attach netns:lab br0 10.0.0.5/24").status(0);
@@ -85,7 +85,7 @@ fn a_failure_leaves_no_file() {
 }
 
 #[test]
-fn what_others_left_behind_can_be_removed() {
+fn del_removes_stale_files_and_dangling_symlinks() {
     let host = Host::new();
     host.sh("touch /run/netns/stale && ln -s /nowhere /run/netns/dangling");
     host.netpipe("netns list").status(0).stdout_has("stale     (no namespace behind the name)");

@@ -93,7 +93,7 @@ fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
 }
 
 #[test]
-fn a_served_network_grows_like_a_fresh_one() {
+fn an_enlarged_managed_network_equals_a_fresh_one() {
     for kind in ["--tenant t", "--tenant t --layer2", "--bridge br0 --nat"] {
         let large = format!("network add n {kind} --subnet 10.0.0.0/23,fd00::/60 --exact");
         let host = create_host(&format!("network add n {kind} --subnet 10.0.0.0/24,fd00::/64"));
@@ -182,7 +182,7 @@ fn members_behind_nat_follow_families_and_gateways() {
 }
 
 #[test]
-fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
+fn enabling_ipv6_affects_only_members_that_inherit_their_subnets() {
     let add = "network add n --tenant t --subnet 10.0.0.0/24";
     let host = create_host(add);
     host.netpipe("attach host net:n").status(0);
@@ -221,7 +221,7 @@ fn a_new_family_leaves_another_interface_its_default_route() {
 }
 
 #[test]
-fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
+fn a_failed_ipv6_enable_restores_the_forwarding_sysctls() {
     let host = create_host("network add n --tenant t --subnet 10.0.0.0/24");
     let list_switches = "grep -r . /proc/sys/net/ipv6/conf/npr1/*forwarding";
     let before = host.sh(list_switches);
@@ -233,7 +233,7 @@ fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
 }
 
 #[test]
-fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
+fn a_failed_removal_of_a_family_restores_the_same_addresses() {
     let host = create_host(ADD_SMALL_NETWORK);
     attach(&host, "api", "");
     host.netpipe("detach netns:web").status(0);
@@ -251,7 +251,7 @@ fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
 }
 
 #[test]
-fn what_a_member_has_specified_stays() {
+fn a_members_explicit_settings_survive_a_network_change() {
     let host = create_host(ADD_SMALL_NETWORK);
     let own = attach(&host, "own", "10.0.0.9/24 --gateway 10.0.0.1");
     let before = read_addressing(&own);
@@ -269,7 +269,7 @@ fn what_a_member_has_specified_stays() {
 }
 
 #[test]
-fn members_follow_port_security_unless_they_have_chosen() {
+fn members_inherit_port_security_unless_they_override_it() {
     if !needs("nftables_netdev") {
         return;
     }
@@ -502,7 +502,7 @@ fn a_file_without_prune_keeps_the_options_that_it_omits() {
 }
 
 #[test]
-fn a_tenants_last_network_does_not_leave_its_limit_behind() {
+fn exact_refuses_to_drop_a_tenant_that_has_a_limit() {
     let host = Host::new();
     host.netpipe("network add n --tenant t").status(0);
     host.netpipe("tenant set t --max-connections 100").status(0);
@@ -564,7 +564,7 @@ fn the_hosts_network_does_not_grow_over_its_other_routes() {
 }
 
 #[test]
-fn a_command_that_omits_the_implied_tenant_is_told_to_name_it() {
+fn exact_without_the_implied_tenant_suggests_naming_it() {
     let host = create_host("network add n");
     host.netpipe("network add n --subnet 10.64.0.0/16 --exact").status(3).stderr_has("--tenant n");
 }
@@ -585,7 +585,7 @@ fn an_empty_network_keeps_its_implied_tenant_for_a_guard() {
 }
 
 #[test]
-fn only_a_meaningful_order_is_a_change() {
+fn reordering_is_a_change_only_where_order_matters() {
     let host = Host::new();
     let file = |lists: &str| {
         format!("networks: {{n: {{bridge: br0, subnet: [10.0.0.0/24, 'fd00::/64'], {lists}}}}}")

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::Host;
 
 #[test]
-fn a_network_is_registered_shown_and_forgotten() {
+fn a_network_is_registered_shown_and_deleted() {
     let host = Host::new();
     let line = "network add acme --bridge br7 --subnet 10.0.0.0/24 --subnet fd00::/64 \
         --gateway 10.0.0.1 --range 10.0.0.10-10.0.0.99 --exclude 10.0.0.20";
@@ -28,7 +28,7 @@ fn a_network_is_registered_shown_and_forgotten() {
 }
 
 #[test]
-fn another_subnet_takes_only_its_own_gateway_and_ranges_along() {
+fn changing_the_subnet_drops_gateway_and_ranges_outside_it() {
     let host = Host::new();
     host.netpipe("network add acme --subnet 10.0.0.0/24 --gateway 10.0.0.1 --exclude 10.0.0.9")
         .status(0);
@@ -40,7 +40,7 @@ fn another_subnet_takes_only_its_own_gateway_and_ranges_along() {
 }
 
 #[test]
-fn one_with_taken_addresses_is_not_forgotten() {
+fn del_refuses_a_network_with_allocated_addresses() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
@@ -53,7 +53,7 @@ fn one_with_taken_addresses_is_not_forgotten() {
 }
 
 #[test]
-fn a_network_as_link() {
+fn attach_accepts_a_network_as_link() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("network add acme --bridge br7 --subnet 10.0.0.0/24 --gateway 10.0.0.1").status(0);
@@ -67,7 +67,7 @@ fn a_network_as_link() {
 }
 
 #[test]
-fn addresses_are_set_aside_and_freed() {
+fn addresses_are_reserved_and_released() {
     let host = Host::new();
     host.netpipe("ip reserve acme 10.0.0.9 --note printer")
         .status(0)
@@ -90,7 +90,7 @@ fn addresses_are_set_aside_and_freed() {
 }
 
 #[test]
-fn an_attachments_address_is_not_released_by_hand() {
+fn ip_release_refuses_an_attachments_address() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -127,7 +127,7 @@ fn a_late_release_does_not_free_the_next_owners_address() {
 }
 
 #[test]
-fn a_bridge_and_the_network_registered_for_it_share_one_register() {
+fn a_bridge_and_its_network_share_one_address_space() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");

@@ -67,7 +67,7 @@ fn a_change_waits_for_an_attach_that_has_the_old_settings() {
 }
 
 #[test]
-fn a_member_that_comes_after_the_validation_stops_the_change() {
+fn a_member_attached_after_validation_aborts_the_change() {
     let host = create_host("network add n --bridge br0 --subnet 10.0.0.0/24", &[]);
     host.add_container("web");
     let shrink = "network add n --bridge br0 --subnet 10.0.0.0/25 --exact";
@@ -102,7 +102,7 @@ fn a_change_stays_if_a_new_member_needs_it() {
 }
 
 #[test]
-fn a_list_that_is_set_during_a_failing_change_stays() {
+fn an_access_list_set_during_a_failing_change_is_kept() {
     let add = "network add n --tenant t --subnet 10.0.0.0/24";
     // The failing change may have set the same list itself.
     for option in ["", "--in none"] {
@@ -162,7 +162,7 @@ fn a_member_that_cannot_follow_is_found_before_the_others_change() {
 }
 
 #[test]
-fn a_family_that_returns_prefers_former_addresses_within_its_ranges() {
+fn a_readded_family_prefers_former_addresses_within_its_ranges() {
     let host = create_host(DUAL_STACK, &["gap", "web"]);
     host.netpipe("detach netns:gap").status(0);
 
@@ -174,7 +174,7 @@ fn a_family_that_returns_prefers_former_addresses_within_its_ranges() {
 }
 
 #[test]
-fn a_failed_gain_of_a_family_leaves_no_trace() {
+fn a_failed_addition_of_a_family_leaves_no_trace() {
     let host = create_host("network add n --bridge br0 --subnet 10.0.0.0/24", &["web", "db"]);
     let before = host.snapshot();
 
@@ -190,7 +190,7 @@ fn a_failed_gain_of_a_family_leaves_no_trace() {
 }
 
 #[test]
-fn a_failed_exit_is_also_taken_from_a_network_that_came_meanwhile() {
+fn rollback_of_an_exit_covers_a_network_added_meanwhile() {
     let host = create_host("network add n --tenant t", &["web"]);
     host.sh("ip link add wg0 up type veth peer name far0");
 
@@ -214,7 +214,7 @@ fn a_failed_exit_is_also_taken_from_a_network_that_came_meanwhile() {
 }
 
 #[test]
-fn a_failed_limit_leaves_a_later_one() {
+fn rollback_of_a_limit_keeps_a_newer_limit() {
     let host = create_host("network add n --tenant t", &["web"]);
 
     let held = lock::acquire(&host, "routes", "all");
@@ -232,7 +232,7 @@ fn a_failed_limit_leaves_a_later_one() {
 }
 
 #[test]
-fn a_bridges_change_of_mtu_covers_a_new_container_and_undoes_only_itself() {
+fn bridge_mtu_change_covers_a_new_container_and_undoes_only_itself() {
     for (signal, mtu) in [(Signal::SIGCONT, 1400), (Signal::SIGINT, 1500)] {
         let host = Host::new();
         host.netpipe("bridge add br0 --mtu 1500").status(0);

@@ -75,7 +75,7 @@ fn macvlans_follow_the_mtu() {
 }
 
 #[test]
-fn a_vlans_mtu_is_its_gateways_and_leaves_the_other_vlans_alone() {
+fn a_vlans_mtu_applies_to_its_gateway_and_not_to_other_vlans() {
     if !needs("nftables") {
         return;
     }
@@ -108,7 +108,7 @@ fn a_vlans_mtu_is_its_gateways_and_leaves_the_other_vlans_alone() {
 }
 
 #[test]
-fn a_parent_puts_containers_into_its_lan_and_stays_while_they_do() {
+fn a_parent_connects_containers_to_its_lan_and_is_fixed_while_in_use() {
     if !needs("macvlan") {
         return;
     }
@@ -168,7 +168,7 @@ fn a_file_declares_a_network_with_a_parent_and_its_containers() {
 }
 
 #[test]
-fn senseless_settings_are_refused_with_a_hint() {
+fn invalid_settings_are_refused_with_a_hint() {
     let host = Host::new();
     host.sh("set -e; ip link add eth0 up type veth peer name eth1; ip link add theirs type bridge");
     host.netpipe("bridge add br0 --port eth1").status(0);

@@ -4,7 +4,7 @@ use crate::checkout;
 use crate::support::Host;
 
 #[test]
-fn what_would_make_links_refuses_a_kernel_that_is_too_old() {
+fn commands_that_create_links_refuse_a_kernel_before_5_14() {
     let host = Host::new();
     let _web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);

@@ -7,7 +7,7 @@ fn link(container: &Container, name: &str) -> String {
 }
 
 #[test]
-fn ifname_and_host_ifname() {
+fn ifname_and_host_ifname_name_the_two_ends() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i lan0 --host-ifname blue-lan0")
@@ -20,7 +20,7 @@ fn ifname_and_host_ifname() {
 }
 
 #[test]
-fn a_name_of_fifteen_bytes_is_taken() {
+fn an_ifname_of_15_bytes_is_accepted() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let name = "a23456789012345";
@@ -29,7 +29,7 @@ fn a_name_of_fifteen_bytes_is_taken() {
 }
 
 #[test]
-fn taken_names_are_conflicts() {
+fn interface_names_in_use_are_refused() {
     let host = Host::new();
     let blue = host.add_container("blue");
     blue.sh("ip link add eth1 type veth peer name x");
@@ -46,7 +46,7 @@ fn taken_names_are_conflicts() {
 }
 
 #[test]
-fn mac_as_given_or_from_a_string() {
+fn mac_is_set_literally_or_derived_from_a_string() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for (ifname, given, mac) in [
@@ -60,7 +60,7 @@ fn mac_as_given_or_from_a_string() {
 }
 
 #[test]
-fn without_one_the_mac_is_the_same_each_time() {
+fn default_mac_is_stable_across_attaches() {
     let host = Host::new();
     let mac = || {
         host.add_container("blue");
@@ -74,7 +74,7 @@ fn without_one_the_mac_is_the_same_each_time() {
 }
 
 #[test]
-fn mtu_as_given_concerns_only_the_container() {
+fn mtu_option_affects_only_the_container_end() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1400").status(0).stderr("");
@@ -100,7 +100,7 @@ fn mtu_follows_the_bridge() {
 }
 
 #[test]
-fn sysctl_set_inside_and_put_back() {
+fn sysctls_are_set_in_the_container_and_restored_on_detach() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let forward = || blue.sh("cat /proc/sys/net/ipv4/ip_forward");
@@ -117,7 +117,7 @@ fn sysctl_set_inside_and_put_back() {
 }
 
 #[test]
-fn a_setting_changed_since_is_not_put_back() {
+fn detach_does_not_restore_a_sysctl_that_was_changed_since() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
@@ -128,7 +128,7 @@ fn a_setting_changed_since_is_not_put_back() {
 }
 
 #[test]
-fn network_names_the_addresses() {
+fn network_option_selects_where_addresses_are_registered() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --network acme").status(0);
@@ -148,7 +148,7 @@ fn rp_filter_is_loosened_on_a_second_interface() {
 }
 
 #[test]
-fn a_setting_of_several_values_is_put_back_however_they_are_spaced() {
+fn a_multi_value_sysctl_is_restored_regardless_of_spacing() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let range = || blue.sh("cat /proc/sys/net/ipv4/ip_local_port_range");
@@ -165,7 +165,7 @@ fn a_setting_of_several_values_is_put_back_however_they_are_spaced() {
 }
 
 #[test]
-fn a_setting_given_twice_is_refused() {
+fn a_sysctl_given_twice_is_refused() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe(
@@ -177,7 +177,7 @@ fn a_setting_given_twice_is_refused() {
 }
 
 #[test]
-fn a_setting_that_was_empty_is_empty_again() {
+fn an_empty_sysctl_is_restored_to_empty() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let ports = || blue.sh("cat /proc/sys/net/ipv4/ip_local_reserved_ports");

@@ -17,7 +17,7 @@ fn rewritten(host: &Host) {
 }
 
 #[test]
-fn they_can_be_changed_and_removed() {
+fn records_of_another_release_can_be_changed_and_removed() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");

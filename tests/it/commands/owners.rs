@@ -49,7 +49,7 @@ fn only_a_repair_or_a_rollback_repeats_the_migration() {
 }
 
 #[test]
-fn a_bridge_gets_no_address_of_a_container_by_any_way() {
+fn no_command_gives_a_bridge_the_address_of_a_container() {
     let host = Host::new();
     let web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.1/24 fd00::1/64").status(0);
@@ -88,7 +88,7 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
 }
 
 #[test]
-fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
+fn a_recorded_host_address_is_refused_even_if_the_kernel_lacks_it() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
@@ -161,7 +161,7 @@ fn a_link_of_the_host_may_have_a_reserved_address() {
 }
 
 #[test]
-fn only_a_router_gets_the_gateway() {
+fn attaching_with_the_gateway_address_needs_reserved() {
     let host = Host::new();
     host.add_container("router");
     let add = "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1";
@@ -257,7 +257,7 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
 }
 
 #[test]
-fn a_refused_attach_tells_of_its_repair() {
+fn a_refused_attach_reports_the_repair_that_it_did() {
     let host = Host::new();
     host.add_container("a");
     host.add_container("b");
@@ -270,7 +270,7 @@ fn a_refused_attach_tells_of_its_repair() {
 }
 
 #[test]
-fn a_preview_refuses_a_taken_address_too() {
+fn dry_run_and_plan_refuse_an_address_in_use() {
     let host = Host::new();
     host.add_container("web");
     host.add_container("db");

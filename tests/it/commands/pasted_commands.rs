@@ -39,7 +39,7 @@ fn a_hint_detaches_the_container_that_it_names() {
 }
 
 #[test]
-fn the_lines_of_a_dry_run_attach() {
+fn pasted_dry_run_commands_work_with_special_characters() {
     let host = Host::new();
     for (index, name) in AWKWARD_NAMES.into_iter().enumerate() {
         let container = format!("c{index}");

@@ -16,7 +16,7 @@ fn attach(host: &Host, name: &str, what: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_next_free_one_of_a_subnet_given() {
+fn auto_allocates_the_lowest_free_address_of_a_subnet() {
     let host = Host::new();
     let what = "br0 auto --subnet 10.0.0.0/29";
     assert_eq!(attach(&host, "a", what), ["10.0.0.1/29"]);
@@ -26,7 +26,7 @@ fn the_next_free_one_of_a_subnet_given() {
 }
 
 #[test]
-fn of_both_families() {
+fn auto_allocates_an_address_of_each_family() {
     let host = Host::new();
     host.netpipe("network add br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
     assert_eq!(attach(&host, "a", "br0 auto"), ["10.0.0.1/24", "fd00::1/64"]);
@@ -34,7 +34,7 @@ fn of_both_families() {
 }
 
 #[test]
-fn gateways_exclusions_ranges_and_reservations_are_heeded() {
+fn auto_respects_gateways_exclusions_ranges_and_reservations() {
     let host = Host::new();
     host.netpipe(
         "network add br0 --subnet 10.0.0.0/24 --gateway 10.0.0.10 \
@@ -69,7 +69,7 @@ fn a_full_pool_is_a_conflict() {
 }
 
 #[test]
-fn without_a_subnet_there_is_nothing_to_choose_from() {
+fn auto_without_a_subnet_is_refused() {
     let host = Host::new();
     host.add_container("a");
     let before = host.snapshot();
@@ -91,7 +91,7 @@ fn the_bridges_own_subnet_is_proposed() {
 }
 
 #[test]
-fn the_list_is_named_that_shows_who_fills_a_subnet() {
+fn a_full_subnet_hint_names_the_right_ip_list() {
     let host = Host::new();
     attach(&host, "a", "br3 10.3.0.1/30");
     attach(&host, "b", "br3 10.3.0.2/30");
@@ -111,7 +111,7 @@ fn the_list_is_named_that_shows_who_fills_a_subnet() {
 }
 
 #[test]
-fn two_hosts_of_one_store_never_get_the_same() {
+fn two_hosts_of_one_store_never_get_the_same_address() {
     let host = Host::new();
     let mut seen = BTreeSet::new();
     for n in 0..6 {
@@ -126,7 +126,7 @@ fn two_hosts_of_one_store_never_get_the_same() {
 }
 
 #[test]
-fn a_static_and_a_chosen_address_together() {
+fn a_static_and_an_auto_address_can_be_combined() {
     let host = Host::new();
     host.add_container("a");
     let run = host.netpipe("attach netns:a br0 10.0.0.1/24 auto --subnet 10.0.0.0/24 --json");
@@ -134,7 +134,7 @@ fn a_static_and_a_chosen_address_together() {
 }
 
 #[test]
-fn what_does_not_go_with_the_address_chosen_is_refused() {
+fn options_that_conflict_with_the_auto_address_are_refused() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("bridge add lan0 --mtu 1000").status(0);

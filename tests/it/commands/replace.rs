@@ -3,7 +3,7 @@
 use crate::support::{Host, fixtures};
 
 #[test]
-fn another_attachment_takes_the_place() {
+fn exact_replaces_an_attachment_with_one_on_another_bridge() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
@@ -38,7 +38,7 @@ fn a_wrong_prefix_length_can_be_corrected() {
 }
 
 #[test]
-fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
+fn detach_after_a_replacement_restores_the_original_default_route() {
     let host = Host::new();
     fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
@@ -50,7 +50,7 @@ fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
 }
 
 #[test]
-fn a_replace_that_fails_puts_the_old_one_back() {
+fn a_failed_replacement_restores_the_old_attachment() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let _red = host.add_container("red");
@@ -82,7 +82,7 @@ fn addresses(range: std::ops::Range<u32>) -> String {
 }
 
 #[test]
-fn more_addresses_than_one_transaction_takes_are_refused_before_anything_changes() {
+fn more_than_124_addresses_are_refused_before_any_change() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
@@ -98,7 +98,7 @@ fn more_addresses_than_one_transaction_takes_are_refused_before_anything_changes
 }
 
 #[test]
-fn as_many_addresses_as_one_transaction_takes_are_replaced_extended_and_given_back() {
+fn an_attachment_with_124_addresses_is_replaced_extended_and_released() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let before = host.snapshot();

@@ -27,7 +27,7 @@ fn lent() -> serde_json::Value {
 }
 
 #[test]
-fn an_address_is_used_and_set_aside_again() {
+fn a_reserved_address_is_used_and_reserved_again_after_detach() {
     let host = scene();
     let before = host.snapshot();
     host.netpipe(USE).status(0).stdout("attached: netns:blue eth1 in br0 with 10.0.0.9/24\n");
@@ -55,7 +55,7 @@ fn an_address_is_used_and_set_aside_again() {
 }
 
 #[test]
-fn without_the_option_it_is_refused_with_a_hint() {
+fn a_reserved_address_without_the_flag_is_refused_with_a_hint() {
     let host = scene();
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.9/24")
@@ -69,7 +69,7 @@ fn without_the_option_it_is_refused_with_a_hint() {
 }
 
 #[test]
-fn an_address_that_is_not_set_aside_is_an_ordinary_one() {
+fn reserved_flag_treats_unreserved_addresses_as_usual() {
     let host = scene();
     host.netpipe("attach --reserved netns:blue br0 10.0.0.9/24 10.0.0.5/24").status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -77,7 +77,7 @@ fn an_address_that_is_not_set_aside_is_an_ordinary_one() {
 }
 
 #[test]
-fn a_reservation_that_ends_while_it_is_used_ends_with_the_attachment() {
+fn a_reservation_released_while_in_use_is_freed_on_detach() {
     let host = scene();
     host.netpipe(USE).status(0);
     host.netpipe("ip reserve br0 10.0.0.9").status(3);
@@ -89,7 +89,7 @@ fn a_reservation_that_ends_while_it_is_used_ends_with_the_attachment() {
 }
 
 #[test]
-fn an_attachment_is_extended_and_replaced_with_it() {
+fn an_attachment_is_extended_and_replaced_with_a_reserved_address() {
     let host = scene();
     host.netpipe("ip reserve br0 10.0.0.8").status(0);
     let before = host.snapshot();
@@ -114,7 +114,7 @@ fn an_attachment_is_extended_and_replaced_with_it() {
 }
 
 #[test]
-fn a_failed_attach_and_a_dead_target_leave_it_set_aside() {
+fn reservation_survives_a_failed_attach_and_a_removed_target() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("ip reserve br0 10.0.0.9 --note printer").status(0);
@@ -131,7 +131,7 @@ fn a_failed_attach_and_a_dead_target_leave_it_set_aside() {
 }
 
 #[test]
-fn a_repair_takes_it_again() {
+fn repair_reuses_the_reserved_address() {
     let host = scene();
     host.netpipe(USE).status(0);
     let there = held(&host);
@@ -143,7 +143,7 @@ fn a_repair_takes_it_again() {
 }
 
 #[test]
-fn several_at_once_and_a_file_use_it() {
+fn batch_and_apply_can_use_a_reserved_address() {
     let host = scene();
     host.add_container("red");
     let before = host.snapshot();
@@ -171,7 +171,7 @@ fn several_at_once_and_a_file_use_it() {
 }
 
 #[test]
-fn a_wire_has_them_at_both_ends() {
+fn a_veth_pairs_peer_can_use_a_reserved_address() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");

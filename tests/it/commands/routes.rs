@@ -24,7 +24,7 @@ fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
 }
 
 #[test]
-fn ipv6_alike_and_ipv4_is_left_alone() {
+fn an_ipv6_gateway_leaves_the_ipv4_default_route_alone() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -38,7 +38,7 @@ fn ipv6_alike_and_ipv4_is_left_alone() {
 }
 
 #[test]
-fn a_router_by_its_link_local_address() {
+fn a_gateway_may_be_a_link_local_address() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 fd00::5/64@fe80::1").status(0);
@@ -56,7 +56,7 @@ fn the_networks_gateway_may_be_link_local() {
 }
 
 #[test]
-fn a_gateway_in_no_subnet_of_the_address() {
+fn a_gateway_may_be_outside_the_addresses_subnet() {
     for (addresses, family, gateway) in [
         ("198.51.100.9/32@203.0.113.1", "", "203.0.113.1"),
         ("198.51.100.9/32 --gateway 203.0.113.1", "", "203.0.113.1"),
@@ -84,7 +84,7 @@ fn a_gateway_in_no_subnet_of_the_address() {
 }
 
 #[test]
-fn default_route_to_the_link_itself() {
+fn default_route_on_a_veth_pair_needs_no_gateway() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.add_container("red");
@@ -95,7 +95,7 @@ fn default_route_to_the_link_itself() {
 }
 
 #[test]
-fn a_default_route_on_a_bridge_needs_a_router() {
+fn a_default_route_on_a_bridge_needs_a_gateway() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -130,7 +130,7 @@ fn a_default_route_on_a_moved_virtual_link_needs_a_gateway() {
 }
 
 #[test]
-fn two_default_routes_of_one_metric_are_warned_of() {
+fn attach_warns_about_two_default_routes_with_one_metric() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50").status(0).stderr("");
@@ -140,7 +140,7 @@ fn two_default_routes_of_one_metric_are_warned_of() {
 }
 
 #[test]
-fn default_route_by_the_networks_gateway() {
+fn default_route_uses_the_networks_gateway() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("network add br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254").status(0);
@@ -149,7 +149,7 @@ fn default_route_by_the_networks_gateway() {
 }
 
 #[test]
-fn a_metric_puts_the_default_route_beside_others() {
+fn a_metric_adds_a_default_route_without_replacing_others() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -164,7 +164,7 @@ fn a_metric_puts_the_default_route_beside_others() {
 }
 
 #[test]
-fn further_routes_with_gateway_and_metric() {
+fn route_option_adds_routes_with_gateway_and_metric() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe(
@@ -196,7 +196,7 @@ fn a_route_that_cannot_be_added_undoes_everything() {
 }
 
 #[test]
-fn a_replaced_route_whose_link_went_down_stays_away() {
+fn a_replaced_route_is_not_restored_if_its_link_is_down() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -207,7 +207,7 @@ fn a_replaced_route_whose_link_went_down_stays_away() {
 }
 
 #[test]
-fn a_default_route_put_there_since_stays() {
+fn detach_keeps_a_default_route_that_was_set_later() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -218,7 +218,7 @@ fn a_default_route_put_there_since_stays() {
 }
 
 #[test]
-fn a_replaced_route_comes_back_with_all_it_had() {
+fn a_replaced_route_is_restored_with_all_its_attributes() {
     for (family, line, address) in [
         (
             "-4",
@@ -242,7 +242,7 @@ fn a_replaced_route_comes_back_with_all_it_had() {
 }
 
 #[test]
-fn a_route_by_a_next_hop_object_is_not_replaced() {
+fn a_route_with_a_nexthop_object_is_not_replaced() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);

@@ -30,7 +30,7 @@ fn apply(host: &Host, text: &str) -> crate::support::RunOutput {
 }
 
 #[test]
-fn a_link_by_another_name_is_the_same_link() {
+fn an_altname_refers_to_the_same_link() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
@@ -48,7 +48,7 @@ fn a_link_by_another_name_is_the_same_link() {
 }
 
 #[test]
-fn what_was_recorded_under_another_name_stays_valid() {
+fn records_stored_under_an_altname_stay_valid() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // Earlier releases recorded the name that was typed.
@@ -71,7 +71,7 @@ fn what_was_recorded_under_another_name_stays_valid() {
 }
 
 #[test]
-fn a_network_takes_over_what_its_bridge_has() {
+fn a_new_network_respects_the_addresses_already_on_its_bridge() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
     host.netpipe("ip reserve br0 10.0.0.2 --note printer").status(0);
@@ -96,7 +96,7 @@ fn a_network_takes_over_what_its_bridge_has() {
 }
 
 #[test]
-fn a_network_of_no_bridge_gives_no_address_out_twice() {
+fn a_network_without_a_bridge_allocates_no_address_twice() {
     let host = host();
     host.netpipe("network add lab --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:blue br0 auto --network lab")
@@ -141,7 +141,7 @@ fn an_attachment_keeps_its_address_in_another_network() {
 }
 
 #[test]
-fn an_address_of_another_network_holds_up_no_change_of_its_own() {
+fn another_networks_address_does_not_block_network_del() {
     let host = host();
     host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:blue br0 192.168.5.5/24 --network other").status(0);
@@ -149,7 +149,7 @@ fn an_address_of_another_network_holds_up_no_change_of_its_own() {
 }
 
 #[test]
-fn a_reserved_address_is_lent_across_the_names_of_a_segment() {
+fn a_reserved_address_can_be_used_under_any_name_of_its_segment() {
     let host = host();
     host.netpipe("ip reserve br0 10.0.0.9").status(0);
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
@@ -162,7 +162,7 @@ fn a_reserved_address_is_lent_across_the_names_of_a_segment() {
 }
 
 #[test]
-fn a_file_gives_no_address_out_twice() {
+fn apply_allocates_no_address_twice_on_one_segment() {
     let host = host();
     apply(
         &host,
@@ -181,7 +181,7 @@ fn a_file_gives_no_address_out_twice() {
 }
 
 #[test]
-fn many_addresses_beside_a_full_register() {
+fn conflicts_are_found_among_120_addresses_of_one_attach() {
     let host = host();
     let many = |from: u32| -> String {
         let all = (from..from + 120).map(|n| format!("10.0.{}.{}/16", n / 200, n % 200 + 1));
@@ -196,7 +196,7 @@ fn many_addresses_beside_a_full_register() {
 }
 
 #[test]
-fn the_host_and_its_router_keep_their_addresses() {
+fn addresses_of_the_host_and_its_router_are_refused() {
     if !needs("macvlan") {
         return;
     }
@@ -223,7 +223,7 @@ fn the_host_and_its_router_keep_their_addresses() {
 }
 
 #[test]
-fn the_lan_is_asked_before_an_address_is_used() {
+fn lan_is_probed_before_an_address_is_used() {
     if !needs("macvlan") {
         return;
     }
@@ -249,7 +249,7 @@ fn the_lan_is_asked_before_an_address_is_used() {
 }
 
 #[test]
-fn a_bridge_with_a_port_of_the_hosts_is_asked_too() {
+fn a_bridge_with_a_host_port_is_probed_too() {
     let host = on_lan();
     host.sh("ip link add br0 type bridge && ip link set br0 up && ip link set eth0 master br0");
     host.add_container("red");
@@ -265,7 +265,7 @@ fn a_bridge_with_a_port_of_the_hosts_is_asked_too() {
 }
 
 #[test]
-fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
+fn repair_does_not_restore_an_address_that_is_now_in_use() {
     let host = on_lan();
     host.sh("ip link add br0 type bridge && ip link set br0 up && ip link set eth0 master br0");
     let (blue, other) = (host.get_container("blue"), host.get_container("other"));
@@ -290,7 +290,7 @@ fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
 }
 
 #[test]
-fn one_mac_has_one_holder() {
+fn a_mac_in_use_on_the_segment_is_refused() {
     let host = host();
     let mac = "02:00:00:00:00:05";
     host.netpipe(format!("attach netns:blue br0 10.0.0.5/24 --mac {mac}")).status(0);
@@ -317,7 +317,7 @@ fn one_mac_has_one_holder() {
 }
 
 #[test]
-fn a_container_that_is_gone_holds_nothing() {
+fn a_removed_containers_address_can_be_reused() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.1/30").status(0);
     host.netpipe("attach netns:red br0 10.0.0.2/30").status(0);
@@ -372,7 +372,7 @@ fn a_topology_can_rename_the_network_of_a_vlan() {
 }
 
 #[test]
-fn an_address_that_cannot_be_probed_is_not_taken() {
+fn an_address_that_cannot_be_probed_is_refused() {
     let host = on_lan();
     let attach = |options: &str| {
         let netpipe = crate::checkout::netpipe_binary();

@@ -141,7 +141,7 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
 }
 
 #[test]
-fn undo_all_leaves_a_bridge_that_has_come_to_carry_the_host() {
+fn undo_all_keeps_a_bridge_that_now_carries_the_hosts_address() {
     let site = Site::new();
     let host = &site.host;
     crate::support::fixtures::create_lan(host);
@@ -171,7 +171,7 @@ fn lines(word: &str, root: &Path, names: &[&str]) -> String {
 }
 
 #[test]
-fn what_is_written_stays_unchanged_the_second_time() {
+fn a_second_setup_leaves_all_files_unchanged() {
     let site = Site::new();
     let all = |word: &str| {
         let settings = site.root.join(SETTINGS);
@@ -202,7 +202,7 @@ fn an_upgraded_host_keeps_the_format_of_its_log() {
 }
 
 #[test]
-fn the_manual_comes_along_and_goes_without_the_files_of_others() {
+fn man_pages_are_installed_and_removed_without_touching_others() {
     let site = Site::new();
     let page = |name: &str| format!("{}/netpipe-{name}.1", MANUAL[0]);
     let stale = site.write(&page("former"), ".TH FORMER 1 \"netpipe manual\"\n");
@@ -222,7 +222,7 @@ fn the_manual_comes_along_and_goes_without_the_files_of_others() {
 }
 
 #[test]
-fn subcommands_and_the_names_in_units_lead_to_manual_pages() {
+fn subcommands_and_units_refer_to_existing_man_pages() {
     let site = Site::new();
     site.setup("").status(0);
     let pages = site.root.join(MANUAL[0]);
@@ -244,7 +244,7 @@ fn subcommands_and_the_names_in_units_lead_to_manual_pages() {
 }
 
 #[test]
-fn the_engine_is_a_setting_that_stays() {
+fn engine_setting_persists_across_setups() {
     let site = Site::new();
     for url in ["unix:///srv/docker.sock", "unix:///run/podman/podman.sock"] {
         site.setup(&format!("--engine {url}")).status(0);
@@ -255,7 +255,7 @@ fn the_engine_is_a_setting_that_stays() {
 }
 
 #[test]
-fn only_root_can_write_what_names_programs_whatever_the_umask() {
+fn only_root_can_write_the_installed_files_whatever_the_umask() {
     let site = Site::new();
     let (program, root) = (site.program.display(), site.root.display());
     let state = site.host.state_dir();
@@ -275,7 +275,7 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
 }
 
 #[test]
-fn units_that_are_masked_or_edited_stay_the_administrators() {
+fn masked_or_edited_units_are_left_alone() {
     let site = Site::new();
     site.setup("").status(0);
     let (boot, agent) = (site.root.join(FILES[3]), site.root.join(FILES[5]));
@@ -338,7 +338,7 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
 }
 
 #[test]
-fn settings_of_docker_that_were_none_are_none_again() {
+fn an_empty_symlinked_daemon_json_is_empty_again_after_undo() {
     let site = Site::new();
     // Docker's settings may be a link to a file elsewhere.
     let kept = site.write("kept.json", "");
@@ -352,7 +352,7 @@ fn settings_of_docker_that_were_none_are_none_again() {
 }
 
 #[test]
-fn settings_of_docker_that_cannot_be_read_are_refused() {
+fn an_invalid_daemon_json_is_refused() {
     let site = Site::new();
     for (text, error) in [
         ("{ debug: true }", "Docker's settings are not JSON"),
@@ -391,7 +391,7 @@ fn a_directory_that_cannot_be_written_leaves_everything_as_before() {
 }
 
 #[test]
-fn the_devices_are_those_of_the_networks() {
+fn cdi_devices_follow_the_registered_networks() {
     let site = Site::new();
     site.host.netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24").status(0);
     site.setup("").status(0);
@@ -410,7 +410,7 @@ fn the_devices_are_those_of_the_networks() {
 }
 
 #[test]
-fn podmans_hook_is_below_etc_where_usr_cannot_be_written() {
+fn podman_hook_is_written_to_etc_if_usr_is_read_only() {
     let site = Site::new();
     let usr = site.root.join("usr");
     fs::create_dir(&usr).unwrap();
@@ -423,7 +423,7 @@ fn podmans_hook_is_below_etc_where_usr_cannot_be_written() {
 }
 
 #[test]
-fn doctor_tells_what_is_not_set_up_or_cannot_work() {
+fn doctor_reports_missing_or_broken_setup_files() {
     let site = Site::new();
     let checks = || {
         let line = format!("doctor --json --root {}", site.root.display());

@@ -144,22 +144,22 @@ fn check_each_pair(leaver: EntryPoint) {
 }
 
 #[test]
-fn a_topology_leaves_what_others_use() {
+fn a_topology_keeps_objects_that_others_use() {
     check_each_pair(Topology);
 }
 
 #[test]
-fn a_provider_leaves_what_others_use() {
+fn a_compose_provider_keeps_objects_that_others_use() {
     check_each_pair(Provider);
 }
 
 #[test]
-fn a_docker_network_leaves_what_others_use() {
+fn a_docker_network_keeps_objects_that_others_use() {
     check_each_pair(Driver);
 }
 
 #[test]
-fn previews_say_what_stays_and_the_last_topology_may_change_it() {
+fn dry_runs_keep_a_shared_network_and_its_last_user_may_change_it() {
     let host = Host::new();
     let network = |subnet: &str| format!("networks: {{lan: {{subnets: [{subnet}]}}}}");
     host.netpipe("compose --project-name=a up --network=lan --subnet=10.7.0.0/24 net").status(0);

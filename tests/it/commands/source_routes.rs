@@ -16,7 +16,7 @@ fn way(blue: &Container, to: &str) -> String {
 }
 
 #[test]
-fn answers_leave_by_the_interface_that_they_came_by() {
+fn replies_leave_through_the_interface_of_their_source_address() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     crate::support::fixtures::add_default_uplink(&blue);
@@ -39,7 +39,7 @@ fn answers_leave_by_the_interface_that_they_came_by() {
 }
 
 #[test]
-fn a_repair_puts_the_routes_and_the_rule_back() {
+fn repair_restores_the_routes_and_the_rule() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe(ATTACH).status(0);
@@ -83,7 +83,7 @@ fn each_interface_has_a_table_of_its_own() {
 }
 
 #[test]
-fn a_table_needs_an_address_to_come_from() {
+fn a_table_route_needs_a_source_address_of_its_family() {
     let host = Host::new();
     host.add_container("blue");
     let before = host.snapshot();

@@ -154,7 +154,7 @@ fn list_seeds() -> impl Iterator<Item = u64> {
 }
 
 #[test]
-fn no_history_of_moves_brings_back_what_was_deleted() {
+fn random_store_moves_never_resurrect_deleted_records() {
     for seed in list_seeds() {
         let mut history = History::new(seed);
         for _ in 0..MOVES_PER_SEED {
@@ -335,7 +335,7 @@ impl SharedHistory {
 }
 
 #[test]
-fn no_history_of_two_hosts_brings_back_or_loses_a_record() {
+fn random_store_moves_of_two_hosts_never_resurrect_or_lose_records() {
     for seed in list_seeds() {
         let mut history = SharedHistory::new(seed);
         for _ in 0..MOVES_PER_SEED {

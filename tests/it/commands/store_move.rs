@@ -114,7 +114,7 @@ fn delete_lan(host: &Host) {
 }
 
 #[test]
-fn a_returning_host_leaves_other_hosts_their_networks() {
+fn a_returning_host_keeps_networks_that_other_hosts_use() {
     let (host, etcd) = leave_other_host();
     host.add_container("db");
     run_on_other_host(&host, &etcd, "attach netns:db br9 auto --network lan --no-announce");
@@ -131,7 +131,7 @@ fn a_returning_host_leaves_other_hosts_their_networks() {
 }
 
 #[test]
-fn what_a_host_has_deleted_goes_if_no_other_host_uses_it() {
+fn a_returning_hosts_deletions_apply_if_no_other_host_uses_the_network() {
     let (host, etcd) = leave_other_host();
     delete_lan(&host);
 
@@ -153,7 +153,7 @@ mod absence {
     }
 
     #[test]
-    fn what_others_have_deleted_is_not_imported() {
+    fn records_that_other_hosts_deleted_are_not_imported() {
         let (host, etcd) = leave_other_host();
         delete_lan_in_etcd(&host, &etcd);
         host.netpipe("detach netns:web").status(0);
@@ -169,7 +169,7 @@ mod absence {
     }
 
     #[test]
-    fn what_others_have_deleted_after_an_outage_is_not_imported() {
+    fn records_that_other_hosts_deleted_after_an_outage_are_not_imported() {
         let host = host_in_use();
         let mut etcd = TestEtcd::start(host.namespaces());
         move_to(&host, &etcd.url).status(0);
@@ -194,7 +194,7 @@ mod absence {
     }
 
     #[test]
-    fn a_store_that_has_lost_its_data_has_deleted_nothing() {
+    fn a_stores_data_loss_is_not_treated_as_deletion() {
         let host = host_in_use();
         let etcd = TestEtcd::start(host.namespaces());
         move_to(&host, &etcd.url).status(0);
@@ -212,7 +212,7 @@ mod absence {
     }
 
     #[test]
-    fn a_store_that_was_restored_to_an_earlier_absence_has_deleted_nothing() {
+    fn records_missing_from_a_restored_store_are_not_treated_as_deleted() {
         let (host, mut etcd) = leave_other_host();
         let data = etcd.data_dir().display().to_string();
         etcd.stop();
@@ -294,7 +294,7 @@ mod absence {
     }
 
     #[test]
-    fn a_service_goes_with_its_network() {
+    fn a_service_is_deleted_with_its_network_when_the_host_returns() {
         let host = Host::new();
         let etcd = TestEtcd::start(host.namespaces());
         host.add_container("db");

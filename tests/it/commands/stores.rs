@@ -27,7 +27,7 @@ fn gc_leaves_the_links_of_another_store() {
 }
 
 #[test]
-fn a_link_in_the_same_place_is_not_taken_for_the_own_one() {
+fn another_stores_link_of_the_same_name_is_not_treated_as_own() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24 -i eth1";
@@ -42,7 +42,7 @@ fn a_link_in_the_same_place_is_not_taken_for_the_own_one() {
 }
 
 #[test]
-fn a_bridge_that_two_stores_use_goes_with_its_last_port() {
+fn a_bridge_shared_by_two_stores_is_deleted_with_its_last_port() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
@@ -86,7 +86,7 @@ fn a_store_that_was_moved_or_copied_still_knows_its_links() {
 }
 
 #[test]
-fn marks_of_before_stores_had_ids_are_proof_for_their_records() {
+fn old_owner_marks_without_a_store_id_still_match_their_records() {
     let host = Host::new();
     host.add_container("blue");
     let before = host.snapshot();

@@ -11,7 +11,7 @@ fn fields(host: &Host, names: &[&str]) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn what_is_printed_is_taken_again() {
+fn comma_separated_values_as_printed_are_accepted_as_input() {
     let host = Host::new();
     host.add_container("blue");
     let addresses = "10.0.0.5/24,fd00::5/64";
@@ -28,7 +28,7 @@ fn what_is_printed_is_taken_again() {
 }
 
 #[test]
-fn netmasks_upper_case_and_other_systems_macs() {
+fn netmasks_upper_case_and_other_mac_notations_are_accepted() {
     for mac in ["02-A1-00-00-00-07", "02a1.0000.0007", "02A100000007"] {
         let host = Host::new();
         host.add_container("blue");
@@ -47,7 +47,7 @@ fn netmasks_upper_case_and_other_systems_macs() {
 }
 
 #[test]
-fn files_take_the_same_forms() {
+fn apply_and_batch_files_accept_the_same_notations() {
     let host = Host::new();
     host.add_container("blue");
     let file = host.directory().join("lab.yaml");
@@ -88,7 +88,7 @@ fn files_may_be_utf16() {
 }
 
 #[test]
-fn the_longest_names() {
+fn very_long_namespace_names_stay_distinct() {
     let host = Host::new();
     // They differ at the end only, which is not in the mark.
     let names = ["a", "b"].map(|last| format!("{}{last}", "x".repeat(229)));
@@ -108,7 +108,7 @@ fn the_longest_names() {
 }
 
 #[test]
-fn a_near_miss_is_answered_with_the_line_that_works() {
+fn a_nearly_correct_command_gets_a_hint_with_the_correction() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("green");
@@ -165,7 +165,7 @@ fn a_near_miss_is_answered_with_the_line_that_works() {
 }
 
 #[test]
-fn a_misspelt_target_is_not_taken_for_one_that_is_done() {
+fn a_misspelt_target_fails_with_a_suggestion() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);

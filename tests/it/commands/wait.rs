@@ -48,7 +48,7 @@ fn send(child: &Child, signal: Signal) {
 }
 
 #[test]
-fn it_returns_once_the_container_is_attached() {
+fn wait_returns_once_the_container_is_attached() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let child = started(&blue, "");
@@ -61,7 +61,7 @@ fn it_returns_once_the_container_is_attached() {
 }
 
 #[test]
-fn it_waits_for_the_carrier_of_the_interface_named() {
+fn wait_waits_for_carrier_on_the_named_interface() {
     let host = Host::new();
     let blue = host.add_container("blue");
     blue.sh("ip link add lan0 type veth peer name far0");
@@ -77,7 +77,7 @@ fn it_waits_for_the_carrier_of_the_interface_named() {
 }
 
 #[test]
-fn it_gives_up_when_the_time_is_over() {
+fn wait_fails_after_its_timeout() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let begin = Instant::now();
@@ -91,7 +91,7 @@ fn it_gives_up_when_the_time_is_over() {
 }
 
 #[test]
-fn signals_end_it_with_their_status() {
+fn wait_exits_with_130_on_sigint_and_143_on_sigterm() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for (signal, status) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143)] {
@@ -102,7 +102,7 @@ fn signals_end_it_with_their_status() {
 }
 
 #[test]
-fn lost_events_do_not_matter() {
+fn wait_succeeds_despite_dropped_netlink_events() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let child = started(&blue, "");

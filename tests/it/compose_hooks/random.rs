@@ -21,22 +21,22 @@ const LONG_COMPARISONS: usize = 10;
 const SHRINKING: u64 = 300;
 
 #[test]
-fn a_short_run_leaves_the_host_like_a_fresh_one() {
+fn short_random_run_matches_a_fresh_host() {
     check_seeds(COMPOSE_5_ENV_VAR, HookTargets::Services, SHORT_SEED, SHORT_COMPARISONS);
 }
 
 #[test]
-fn a_long_run_with_compose_2() {
+fn long_random_run_with_compose_2_matches_a_fresh_host() {
     check_seeds(COMPOSE_2_ENV_VAR, HookTargets::Services, 2, LONG_COMPARISONS);
 }
 
 #[test]
-fn a_long_run_with_compose_5() {
+fn long_random_run_with_compose_5_matches_a_fresh_host() {
     check_seeds(COMPOSE_5_ENV_VAR, HookTargets::Services, 3, LONG_COMPARISONS);
 }
 
 #[test]
-fn a_long_run_with_container_names() {
+fn long_random_run_with_container_names_matches_a_fresh_host() {
     check_seeds(COMPOSE_2_ENV_VAR, HookTargets::Containers, 4, LONG_COMPARISONS);
 }
 

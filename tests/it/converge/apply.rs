@@ -116,7 +116,7 @@ fn prune_moves_a_bridges_address_within_its_subnet() {
 }
 
 #[test]
-fn a_firewall_rule_is_put_back() {
+fn apply_restores_a_flushed_firewall_rule() {
     if !needs("br_netfilter") {
         return;
     }
@@ -129,7 +129,7 @@ fn a_firewall_rule_is_put_back() {
 }
 
 #[test]
-fn a_port_that_got_another_name_in_host_and_file_is_forgotten() {
+fn apply_drops_the_old_record_of_a_renamed_port() {
     let host = Host::new();
     let file = |nic| format!("version: 1\nbridges: {{br0: {{ports: [{nic}]}}}}\n");
     host.sh("ip link add nic0 type veth peer name far0");
@@ -143,7 +143,7 @@ fn a_port_that_got_another_name_in_host_and_file_is_forgotten() {
 }
 
 #[test]
-fn a_bridge_that_lost_its_mark_keeps_all_of_a_changed_file() {
+fn apply_records_all_addresses_of_a_bridge_that_lost_its_owner_mark() {
     let host = Host::new();
     let file = |all| format!("version: 1\nbridges: {{br0: {{address: [{all}]}}}}\n");
     run(&host, "apply", &file("10.0.0.1/24")).status(0);

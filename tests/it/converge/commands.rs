@@ -34,7 +34,7 @@ fn leaves_nothing(host: &Host, lines: &[&str]) {
 }
 
 #[test]
-fn attach_and_detach() {
+fn agent_does_not_interfere_with_attach_and_detach() {
     let host = Host::new();
     host.add_container("web");
     host.add_container("db");
@@ -50,7 +50,7 @@ fn attach_and_detach() {
 }
 
 #[test]
-fn bridges_ports_and_routes() {
+fn agent_does_not_interfere_with_bridge_port_and_route_commands() {
     let host = wired();
     host.sh("ip link add nic0 type veth peer name nic1");
     leaves_nothing(
@@ -67,7 +67,7 @@ fn bridges_ports_and_routes() {
 }
 
 #[test]
-fn tunnels_and_peers() {
+fn agent_does_not_interfere_with_tunnel_and_peer_commands() {
     if !needs("vxlan") {
         return;
     }
@@ -83,7 +83,7 @@ fn tunnels_and_peers() {
 }
 
 #[test]
-fn apply_and_prune() {
+fn agent_does_not_interfere_with_apply_and_prune() {
     if !needs("vxlan") {
         return;
     }
@@ -108,7 +108,7 @@ fn apply_and_prune() {
 
 /// The tunnels' table is written once, after the last of them is gone.
 #[test]
-fn prune_of_many_tunnels() {
+fn agent_does_not_interfere_with_pruning_many_tunnels() {
     if !needs("vxlan") {
         return;
     }

@@ -19,7 +19,7 @@ use crate::support::poll::{REPAIR_TIMEOUT, until};
 use crate::support::{Host, TestCommand, TestEtcd};
 
 #[test]
-fn a_container_is_looked_after_also_in_its_next_namespace() {
+fn agent_repairs_a_container_before_and_after_its_restart() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
@@ -43,7 +43,7 @@ fn a_container_is_looked_after_also_in_its_next_namespace() {
 }
 
 #[test]
-fn a_container_that_restarts_again_and_again_is_in_no_fight() {
+fn repeated_container_restarts_are_not_reported_as_contested() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
@@ -59,7 +59,7 @@ fn a_container_that_restarts_again_and_again_is_in_no_fight() {
 }
 
 #[test]
-fn others_are_repaired_while_an_engine_hangs() {
+fn agent_repairs_other_targets_while_an_engine_hangs() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let (gate, (note, held)) = (Arc::new(RwLock::new(())), mpsc::channel());
@@ -92,7 +92,7 @@ fn others_are_repaired_while_an_engine_hangs() {
 }
 
 #[test]
-fn restarted_containers_do_not_queue_behind_a_silent_store() {
+fn repairs_of_restarted_containers_do_not_queue_behind_a_hung_store() {
     let (engine, host) = (Engine::docker(), Host::new());
     let etcd = TestEtcd::start(host.namespaces());
     let variables = [("NETPIPE_ENGINE", engine.url.as_str()), ("NETPIPE_KV", etcd.url.as_str())];
@@ -127,7 +127,7 @@ fn restarted_containers_do_not_queue_behind_a_silent_store() {
 }
 
 #[test]
-fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
+fn agent_removes_a_projects_bridge_and_network_with_their_last_address() {
     let ready = HookFixture::new();
     let (class, bridge) = (&ready.class, format!("{}s", ready.class));
     let text = format!(
@@ -158,7 +158,7 @@ fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
 }
 
 #[test]
-fn a_stopped_far_end_is_no_problem() {
+fn agent_reports_no_failure_for_a_stopped_veth_peer() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     host.add_container("near");
@@ -175,7 +175,7 @@ fn a_stopped_far_end_is_no_problem() {
 }
 
 #[test]
-fn a_pair_stays_while_its_far_namespace_lives_on_without_a_name() {
+fn veth_pair_stays_while_its_unnamed_peer_namespace_exists() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, far) = (engine.run("--network none"), host.add_container("far"));
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];

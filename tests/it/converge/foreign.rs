@@ -24,7 +24,7 @@ fn assert_no_link(host: &Host, name: &str) {
 }
 
 #[test]
-fn the_agent_waits_for_a_bridge_and_plugs_in_again() {
+fn agent_waits_for_a_foreign_bridge_and_reconnects_its_ports() {
     let host = wired();
     let web = host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -60,7 +60,7 @@ fn the_agent_waits_for_a_bridge_and_plugs_in_again() {
 }
 
 #[test]
-fn nothing_creates_an_awaited_bridge() {
+fn no_command_creates_a_missing_foreign_bridge() {
     for user in [
         "attach netns:web br0 10.0.0.5/24",
         "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0",
@@ -95,7 +95,7 @@ fn nothing_creates_an_awaited_bridge() {
 }
 
 #[test]
-fn a_bridge_from_attach_comes_back_after_a_boot() {
+fn bridge_created_by_attach_is_recreated_after_a_reboot() {
     let host = Host::new();
     host.add_container("web");
     // The bridge's name has belonged to a foreign bridge before.
@@ -111,7 +111,7 @@ fn a_bridge_from_attach_comes_back_after_a_boot() {
 }
 
 #[test]
-fn bridge_add_takes_the_place_of_an_awaited_bridge() {
+fn bridge_add_replaces_a_missing_foreign_bridge() {
     let host = Host::new();
     let web = host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -126,7 +126,7 @@ fn bridge_add_takes_the_place_of_an_awaited_bridge() {
 }
 
 #[test]
-fn the_owners_of_an_earlier_releases_bridges_are_noted() {
+fn foreign_bridges_used_by_an_earlier_release_are_recorded() {
     let host = Host::new();
     host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -178,7 +178,7 @@ fn a_repair_waits_for_a_bridge_of_open_vswitch() {
 }
 
 #[test]
-fn an_administrators_vlans_of_an_ovs_port_outlast_repairs() {
+fn repairs_keep_an_administrators_vlans_on_an_ovs_port() {
     let host = Host::new();
     host.start_ovs();
     host.add_container("web");
@@ -199,7 +199,7 @@ fn an_administrators_vlans_of_an_ovs_port_outlast_repairs() {
 }
 
 #[test]
-fn an_administrators_vlans_on_a_linux_bridge_outlast_repairs() {
+fn repairs_keep_an_administrators_vlans_on_a_linux_bridge() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -280,7 +280,7 @@ fn a_repair_waits_for_a_vlan_link() {
 }
 
 #[test]
-fn gc_frees_a_vlan_that_an_engine_has_used() {
+fn gc_stops_waiting_for_a_vlan_link_that_only_cni_used() {
     if !needs("vlan") {
         return;
     }
@@ -304,7 +304,7 @@ fn gc_frees_a_vlan_that_an_engine_has_used() {
 }
 
 #[test]
-fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() {
+fn repair_waits_for_a_network_managers_bridge_until_bridge_add() {
     let host = wired();
     let web = host.add_container("web");
     host.add_container("db");
@@ -359,7 +359,7 @@ fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() 
 }
 
 #[test]
-fn cni_is_refused_while_its_bridge_is_awaited_also_after_gc() {
+fn cni_add_fails_while_its_foreign_bridge_is_missing_even_after_gc() {
     let host = Host::new();
     let web = host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -381,7 +381,7 @@ fn cni_is_refused_while_its_bridge_is_awaited_also_after_gc() {
 }
 
 #[test]
-fn the_outer_vlan_link_of_an_attachment_is_awaited() {
+fn repair_waits_for_a_foreign_outer_vlan_link() {
     if !needs("vlan") {
         return;
     }

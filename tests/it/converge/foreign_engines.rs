@@ -13,7 +13,7 @@ use crate::plugin::netavark::{build_request, run_plugin};
 use crate::support::{Host, TestCommand};
 
 #[test]
-fn a_hook_is_refused() {
+fn hook_fails_while_its_foreign_bridge_is_missing() {
     let host = Host::new();
     host.sh(ADD_BRIDGE);
     let id = "a".repeat(64);
@@ -52,7 +52,7 @@ fn a_hook_is_refused() {
 }
 
 #[test]
-fn netavark_is_refused() {
+fn netavark_setup_fails_while_its_foreign_bridge_is_missing() {
     let host = Host::new();
     let web = host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -100,7 +100,7 @@ fn build_docker_endpoint(network: &Value) -> Value {
 }
 
 #[test]
-fn dockers_driver_is_refused() {
+fn docker_driver_fails_while_its_foreign_bridge_is_missing() {
     let host = Host::new();
     let web = host.add_container("web");
     host.sh(ADD_BRIDGE);
@@ -129,7 +129,7 @@ fn dockers_driver_is_refused() {
 }
 
 #[test]
-fn dockers_driver_is_refused_on_open_vswitch() {
+fn docker_driver_fails_while_its_foreign_ovs_bridge_is_missing() {
     let host = Host::new();
     host.start_ovs();
     let (_agent, socket) = start_plugin_agent(&host);

@@ -22,7 +22,7 @@ fn assert_bridge_follows_its_ports(host: &Host) {
 }
 
 #[test]
-fn netpipes_ports_neither_change_nor_fix_the_mac() {
+fn netpipes_ports_neither_change_nor_pin_a_foreign_bridges_mac() {
     if !needs("vxlan") {
         return;
     }
@@ -54,7 +54,7 @@ fn netpipes_ports_neither_change_nor_fix_the_mac() {
 }
 
 #[test]
-fn neighbours_learn_the_mac_that_a_nic_brings_or_takes_away() {
+fn neighbours_learn_the_bridges_new_mac_when_a_nic_is_added_or_removed() {
     if !needs("vxlan") {
         return;
     }
@@ -88,7 +88,7 @@ fn is_switch_up(host: &Host) -> bool {
 }
 
 #[test]
-fn nat_sets_the_link_of_open_vswitch_up_only_once() {
+fn nat_sets_the_ovs_bridge_link_up_only_once() {
     let host = Host::new();
     host.start_ovs();
     host.vsctl(ADD_SWITCH);
@@ -118,7 +118,7 @@ fn nat_sets_the_link_of_open_vswitch_up_only_once() {
 }
 
 #[test]
-fn a_link_of_open_vswitch_that_the_host_uses_stays_up_after_nat() {
+fn ovs_bridge_link_used_by_the_host_stays_up_after_nat_is_removed() {
     for (before, meanwhile) in
         [("ip link set ovs0 up", "true"), ("true", "ip address add 10.8.0.2/24 dev ovs0")]
     {

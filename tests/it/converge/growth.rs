@@ -49,7 +49,7 @@ fn measure_commands(
 }
 
 #[test]
-fn more_objects_take_no_more_requests_and_no_more_dumps_of_links() {
+fn store_requests_and_link_dumps_do_not_grow_with_objects() {
     let host = wired();
     host.add_container("web");
     let etcd = TestEtcd::start(host.namespaces());
@@ -86,7 +86,7 @@ fn more_objects_take_no_more_requests_and_no_more_dumps_of_links() {
 }
 
 #[test]
-fn check_takes_a_concurrent_command_for_no_drift() {
+fn check_does_not_report_a_concurrent_command_as_drift() {
     let host = Host::new();
     let _containers = ["web", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:web br0 10.0.0.2/24").status(0);

@@ -15,7 +15,7 @@ const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
 const RELOAD: &str = "iptables-save | grep -v netpipe | iptables-restore -w 10";
 
 #[test]
-fn a_bridge_comes_back() {
+fn agent_restores_a_bridge() {
     let host = Host::new();
     let web = host.add_container("web");
     host.netpipe("bridge add br0 --address 10.0.0.1/24 --address fd00::1/64").status(0);
@@ -35,7 +35,7 @@ fn a_bridge_comes_back() {
 }
 
 #[test]
-fn the_hosts_end_of_a_link_comes_back() {
+fn agent_restores_the_host_end_of_a_veth() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
@@ -47,7 +47,7 @@ fn the_hosts_end_of_a_link_comes_back() {
 }
 
 #[test]
-fn trunks_and_a_mesh_come_back() {
+fn agent_restores_trunks_and_a_mesh() {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }
@@ -78,7 +78,7 @@ fn trunks_and_a_mesh_come_back() {
 }
 
 #[test]
-fn a_tunnel_comes_back() {
+fn agent_restores_a_tunnel() {
     if !needs("vxlan") {
         return;
     }
@@ -132,7 +132,7 @@ fn a_tunnel_without_a_local_address_follows_the_host() {
 }
 
 #[test]
-fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
+fn tunnel_whose_explicit_local_address_is_gone_is_reported() {
     if !needs("vxlan") {
         return;
     }
@@ -149,7 +149,7 @@ fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
 }
 
 #[test]
-fn a_macvlan_returns_with_its_nic() {
+fn agent_restores_a_macvlan_when_its_nic_returns() {
     if !needs("macvlan") {
         return;
     }
@@ -167,7 +167,7 @@ fn a_macvlan_returns_with_its_nic() {
 }
 
 #[test]
-fn the_route_to_a_macvlan_gets_the_hosts_late_address_as_its_source() {
+fn shim_route_uses_a_host_address_added_later_as_its_source() {
     if !needs("macvlan") {
         return;
     }
@@ -196,7 +196,7 @@ fn a_direct_route_waits_for_the_hosts_address() {
 /// systemd-networkd takes the links that it manages out of bridges that it does not know, and removes the routes
 /// that are not its own (`ManageForeignRoutes=` in networkd.conf(5)).
 #[test]
-fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
+fn agent_restores_ports_and_routes_after_a_network_manager_restart() {
     let host = wired();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     make(&host, &["bridge add br0 --port nic0", ROUTE]);
@@ -216,7 +216,7 @@ fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
 }
 
 #[test]
-fn a_port_with_the_hosts_address_comes_back() {
+fn agent_restores_a_port_added_with_take_address() {
     let host = wired();
     let port = "bridge port add br0 eth0 --take-address";
     make(&host, &["bridge add br0", port]);
@@ -233,7 +233,7 @@ fn two_on_a_bridge(host: &Host) {
 }
 
 #[test]
-fn rules_come_back_after_a_reload_of_the_firewall() {
+fn agent_restores_rules_after_a_firewall_reload() {
     if !needs("br_netfilter") {
         return;
     }
@@ -253,7 +253,7 @@ fn rules_come_back_after_a_reload_of_the_firewall() {
 
 /// Legacy iptables sends no events.
 #[test]
-fn the_legacy_tables_get_their_rule_too() {
+fn agent_restores_its_rule_in_legacy_iptables() {
     if !needs("br_netfilter") {
         return;
     }
@@ -270,7 +270,7 @@ fn the_legacy_tables_get_their_rule_too() {
 }
 
 #[test]
-fn a_port_of_open_vswitch_comes_back_with_its_vlan() {
+fn agent_restores_an_ovs_port_with_its_vlan() {
     let host = Host::new();
     host.start_ovs();
     host.add_container("web");
@@ -287,7 +287,7 @@ fn a_port_of_open_vswitch_comes_back_with_its_vlan() {
 
 /// As `ufw enable` does.
 #[test]
-fn a_firewall_that_comes_later_gets_the_rule() {
+fn agent_adds_its_rule_to_a_firewall_enabled_later() {
     if !needs("br_netfilter") {
         return;
     }
@@ -300,7 +300,7 @@ fn a_firewall_that_comes_later_gets_the_rule() {
 }
 
 #[test]
-fn the_file_of_devices_comes_back() {
+fn agent_restores_the_cdi_device_file() {
     let host = Host::new();
     let setup = format!("setup --root {}", host.directory().display());
     make(&host, &["network add lan --subnet 10.7.0.0/24", &setup]);
@@ -322,7 +322,7 @@ fn the_file_of_devices_comes_back() {
 }
 
 #[test]
-fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
+fn agent_repairs_existing_drift_at_startup() {
     if !needs("vxlan") || !needs("br_netfilter") {
         return;
     }
@@ -346,7 +346,7 @@ fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
 }
 
 #[test]
-fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
+fn one_repair_restores_the_port_of_an_automatic_bridge() {
     let host = Host::new();
     host.add_container("web");
     host.sh("ip link add nic0 type veth peer name nic1");
@@ -357,7 +357,7 @@ fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
 }
 
 #[test]
-fn a_bridge_gets_its_mac_back() {
+fn repair_restores_a_bridges_mac() {
     let host = Host::new();
     host.add_container("web");
     make(&host, &["bridge add br0", "bridge add br1 --mac 02:00:00:00:00:01"]);
@@ -374,7 +374,7 @@ fn a_bridge_gets_its_mac_back() {
 
 /// ufw does not wait for the lock of the legacy tables.
 #[test]
-fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
+fn agent_never_blocks_a_legacy_iptables_reload() {
     if !needs("br_netfilter") {
         return;
     }
@@ -393,7 +393,7 @@ fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
 }
 
 #[test]
-fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
+fn agent_restores_subnet_routes_and_a_tunnels_remote_fdb_entry() {
     if !needs("vxlan") {
         return;
     }
@@ -425,7 +425,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
 }
 
 #[test]
-fn the_shim_moves_to_the_nic_that_has_the_name_now() {
+fn repair_moves_the_shim_to_a_new_nic_with_the_same_name() {
     let host = wired();
     host.add_container("web");
     make(&host, &["attach netns:web eth0 192.168.7.50/24 --host-shim"]);

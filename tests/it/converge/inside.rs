@@ -17,7 +17,7 @@ fn undoes_inside(host: &Host, attach: &str, damages: &[&str]) {
 }
 
 #[test]
-fn the_link_comes_back() {
+fn agent_restores_a_containers_interface() {
     undoes_inside(
         &Host::new(),
         "br0 10.0.0.5/24@10.0.0.1 fd00::5/64",
@@ -31,7 +31,7 @@ fn the_link_comes_back() {
 }
 
 #[test]
-fn addresses_come_back() {
+fn agent_restores_a_containers_addresses() {
     undoes_inside(
         &Host::new(),
         "br0 10.0.0.5/24@10.0.0.1 fd00::5/64",
@@ -44,7 +44,7 @@ fn addresses_come_back() {
 }
 
 #[test]
-fn routes_and_rules_come_back() {
+fn agent_restores_a_containers_routes_and_rules() {
     undoes_inside(
         &Host::new(),
         "br0 10.0.0.5/24@10.0.0.1 --route 10.9.0.0/16,via=10.0.0.2 \
@@ -60,7 +60,7 @@ fn routes_and_rules_come_back() {
 
 /// The kernel sends events only for the sysctls of `ip netconf`. The others wait for a full pass.
 #[test]
-fn a_setting_comes_back() {
+fn agent_restores_a_containers_sysctl() {
     undoes_inside(
         &Host::new(),
         "br0 10.0.0.5/24 --sysctl net.ipv4.conf.eth1.rp_filter=2",
@@ -69,7 +69,7 @@ fn a_setting_comes_back() {
 }
 
 #[test]
-fn a_shape_comes_back() {
+fn agent_restores_traffic_shaping() {
     if !needs("tbf") {
         return;
     }
@@ -82,7 +82,7 @@ fn a_shape_comes_back() {
 }
 
 #[test]
-fn a_link_without_an_end_on_the_host_comes_back() {
+fn agent_restores_a_containers_macvlan() {
     if !needs("macvlan") {
         return;
     }
@@ -91,7 +91,7 @@ fn a_link_without_an_end_on_the_host_comes_back() {
 }
 
 #[test]
-fn a_link_that_was_attached_after_the_agents_start_is_looked_after() {
+fn agent_repairs_a_link_attached_after_its_start() {
     let host = Host::new();
     let _agent = Agent::start_settled(&host);
     host.add_container("web");

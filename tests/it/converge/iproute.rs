@@ -32,7 +32,7 @@ fn a_default_route_that_pipework_deletes_stays_deleted() {
 }
 
 #[test]
-fn edits_outlast_repairs_and_a_new_link() {
+fn route_and_rule_edits_survive_repairs_and_a_recreated_link() {
     for edit in [
         "route netns:web del default",
         "route netns:web replace default via 10.0.0.9",
@@ -58,7 +58,7 @@ fn edits_outlast_repairs_and_a_new_link() {
 }
 
 #[test]
-fn other_damage_is_repaired_and_an_edit_can_be_taken_back() {
+fn other_drift_is_repaired_and_a_route_edit_can_be_reverted() {
     let host = Host::new();
     host.add_container("web");
     make(&host, &[ATTACH]);
@@ -110,7 +110,7 @@ fn assert_routing_lasts(host: &Host, expected: &str, context: &str) {
 }
 
 #[test]
-fn an_exact_attach_ends_edits() {
+fn attach_exact_discards_route_edits() {
     let host = Host::new();
     host.add_container("web");
     let other_gateways =
@@ -127,7 +127,7 @@ fn an_exact_attach_ends_edits() {
 }
 
 #[test]
-fn apply_ends_an_edit_only_if_the_file_changes_that_route() {
+fn apply_discards_an_edit_only_if_the_file_changes_that_route() {
     let host = Host::new();
     host.add_container("web");
     let apply = |settings: &str| {

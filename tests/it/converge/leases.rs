@@ -22,7 +22,7 @@ fn bridged(lifetime: &str, route: &str) -> Host {
 const LEASED: &str = "valid_lft 500 preferred_lft 500";
 
 #[test]
-fn the_hosts_lease_ends_or_changes() {
+fn agent_does_not_restore_the_hosts_expired_or_changed_lease() {
     // Some clients set no lifetime, and others do not mark their routes.
     for (lifetime, route) in [(LEASED, ""), ("", "proto dhcp src 192.168.7.2")] {
         let host = bridged(lifetime, route);
@@ -38,7 +38,7 @@ fn the_hosts_lease_ends_or_changes() {
 }
 
 #[test]
-fn a_lost_default_route_comes_back_and_a_replaced_one_does_not() {
+fn agent_restores_a_deleted_default_route_but_not_a_replaced_one() {
     let host = bridged(LEASED, "proto dhcp");
     let agent = Agent::start_settled(&host);
     undoes(&host, &["ip route del default"]);
@@ -49,7 +49,7 @@ fn a_lost_default_route_comes_back_and_a_replaced_one_does_not() {
 }
 
 #[test]
-fn a_lease_that_is_renewed_on_the_port_goes_to_the_bridge() {
+fn repair_moves_a_lease_renewed_on_the_port_to_the_bridge() {
     let host = bridged(LEASED, "");
     host.sh("ip address del 192.168.7.2/24 dev br0 && \
          ip address add 192.168.7.2/24 dev eth0 valid_lft 9500 preferred_lft 9500");
@@ -75,7 +75,7 @@ fn a_released_lease_stays_released() {
 }
 
 #[test]
-fn a_backup_route_replaces_nothing() {
+fn repair_restores_the_default_route_despite_a_backup_route() {
     let host = bridged("", "");
     host.sh("ip route add default via 192.168.7.8 metric 500");
     host.sh("ip route del default via 192.168.7.9");

@@ -40,12 +40,12 @@ fn is_left_alone(host: &Host, thing: &str, damage: &str) {
 }
 
 #[test]
-fn of_a_target() {
+fn pause_suspends_repairs_of_a_target() {
     is_left_alone(&with_web(), "netns:web", "ip -n web link del eth1");
 }
 
 #[test]
-fn of_a_bridge() {
+fn pause_suspends_repairs_of_a_bridge() {
     let host = Host::new();
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     is_left_alone(&host, "br0", "ip address del 10.0.0.1/24 dev br0");
@@ -53,7 +53,7 @@ fn of_a_bridge() {
 
 /// Repairing an attachment also creates its missing bridge.
 #[test]
-fn of_a_bridge_that_a_container_needs() {
+fn pause_suspends_repairs_of_a_bridge_that_a_container_needs() {
     let host = Host::new();
     host.add_container("web");
     let bridge = "bridge add br0 --address 10.0.0.1/24";
@@ -62,7 +62,7 @@ fn of_a_bridge_that_a_container_needs() {
 }
 
 #[test]
-fn of_a_port() {
+fn pause_suspends_repairs_of_a_port() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0 --port nic0").status(0);
@@ -70,7 +70,7 @@ fn of_a_port() {
 }
 
 #[test]
-fn of_a_tunnel() {
+fn pause_suspends_repairs_of_a_tunnel() {
     if !needs("vxlan") {
         return;
     }
@@ -80,14 +80,14 @@ fn of_a_tunnel() {
 }
 
 #[test]
-fn of_a_direct_route() {
+fn pause_suspends_repairs_of_a_direct_route() {
     let host = wired();
     host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9").status(0);
     is_left_alone(&host, "10.2.0.0/24", "ip route del 10.2.0.0/24");
 }
 
 #[test]
-fn of_the_host_outlives_the_agent_and_allows_a_repair_by_hand() {
+fn host_wide_pause_survives_agent_restart_and_allows_manual_repair() {
     let host = with_web();
     let agent = Agent::start_settled(&host);
     let whole = host.kernel_snapshot();
@@ -114,7 +114,7 @@ fn of_the_host_outlives_the_agent_and_allows_a_repair_by_hand() {
 }
 
 #[test]
-fn of_a_thing_outlives_the_agent() {
+fn pause_of_a_target_survives_agent_restart() {
     let host = with_web();
     let agent = Agent::start_settled(&host);
     host.netpipe("agent pause netns:web").status(0);
@@ -125,7 +125,7 @@ fn of_a_thing_outlives_the_agent() {
 }
 
 #[test]
-fn ends_by_itself_and_no_sooner() {
+fn timed_pause_expires_on_time() {
     let host = with_web();
     let agent = Agent::start_settled(&host);
     for thing in ["", "netns:web"] {

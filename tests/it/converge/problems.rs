@@ -17,7 +17,7 @@ fn counted(host: &Host) -> u64 {
 }
 
 #[test]
-fn the_status_keeps_its_fields_and_a_whole_host_has_no_problems() {
+fn agent_status_has_all_fields_and_no_problems_on_a_healthy_host() {
     let host = Host::new();
     let agent = Agent::start_settled(&host);
     agent.wait_for_no_problems();
@@ -30,7 +30,7 @@ fn the_status_keeps_its_fields_and_a_whole_host_has_no_problems() {
 }
 
 #[test]
-fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
+fn unrepairable_drift_is_listed_and_counted_until_repaired() {
     if !needs("macvlan") {
         return;
     }
@@ -57,7 +57,7 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
 }
 
 #[test]
-fn a_problem_goes_with_its_record() {
+fn problem_is_cleared_when_its_record_is_deleted() {
     let host = wired();
     host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9").status(0);
     let agent = Agent::start_settled(&host);
@@ -69,7 +69,7 @@ fn a_problem_goes_with_its_record() {
 
 /// No event announces that another machine has given up an address.
 #[test]
-fn a_failed_repair_is_tried_again_and_told_once() {
+fn failed_repair_is_retried_and_reported_once() {
     if !needs("macvlan") {
         return;
     }
@@ -94,7 +94,7 @@ fn a_failed_repair_is_tried_again_and_told_once() {
 }
 
 #[test]
-fn the_agent_backs_off_from_a_fight() {
+fn agent_backs_off_when_another_program_undoes_its_repairs() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0 --port nic0").status(0);

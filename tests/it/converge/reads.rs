@@ -134,17 +134,17 @@ fn attach_stays_cheap(address: &str) {
 }
 
 #[test]
-fn of_an_attach() {
+fn attach_reads_do_not_grow_with_the_store() {
     attach_stays_cheap("10.64.100.5/16");
 }
 
 #[test]
-fn of_an_attach_that_chooses_its_address() {
+fn auto_address_attach_reads_do_not_grow_with_the_store() {
     attach_stays_cheap("auto");
 }
 
 #[test]
-fn of_a_repair() {
+fn repair_reads_do_not_grow_with_the_store() {
     on_a_host(|shared| {
         shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
         let agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
@@ -163,7 +163,7 @@ fn of_a_repair() {
 
 /// The answer is one that has just changed, so an agent that reads nothing at all does not pass.
 #[test]
-fn of_a_dns_answer() {
+fn dns_answer_reads_do_not_grow_with_the_store() {
     on_a_host(|shared| {
         shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
         let _agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
@@ -185,7 +185,7 @@ fn of_a_dns_answer() {
 }
 
 #[test]
-fn of_a_start_with_the_hook() {
+fn hook_start_reads_do_not_grow_with_the_store() {
     let etcd = TestEtcd::start(Engine::docker().namespaces());
     let meter = etcd.start_counting_proxy();
     let ready = HookFixture::with_store(Some(meter.url.clone()));

@@ -29,7 +29,7 @@ fn until_lease(host: &Host, address: &str, seconds: u32) {
 }
 
 #[test]
-fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
+fn lease_renewal_survives_agent_restarts_a_pause_and_a_nak() {
     let DhcpLan { host, srv, .. } = DhcpLan::new();
     let server =
         ScriptedDhcpServer::start(&srv, fixed_lease_responder(FIRST, valid_lease_options(8)));
@@ -62,7 +62,7 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
 }
 
 #[test]
-fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
+fn agent_takes_over_from_a_dead_renewer_and_yields_to_dhcp_hold() {
     let lan = DhcpLan::new();
     let host = &lan.host;
     let server =
@@ -103,7 +103,7 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
 }
 
 #[test]
-fn without_an_agent_the_attach_warns_and_the_list_shows_the_end() {
+fn without_an_agent_attach_warns_and_list_shows_the_expired_lease() {
     let lan = DhcpLan::new();
     let _server =
         ScriptedDhcpServer::start(&lan.srv, fixed_lease_responder(FIRST, valid_lease_options(6)));

@@ -73,7 +73,7 @@ fn a_shell_without_variables_uses_the_shared_store() {
 }
 
 #[test]
-fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
+fn host_that_used_a_shared_store_does_not_fall_back_to_the_embedded_one() {
     for had_records in [false, true] {
         let host = Host::new();
         let etcd = TestEtcd::start(host.namespaces());
@@ -100,14 +100,14 @@ fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
 }
 
 #[test]
-fn a_store_that_does_not_answer_is_not_saved() {
+fn setup_does_not_save_an_unreachable_store() {
     let host = Host::new();
     setup(&host, "--kv http://127.0.0.1:9").status(1);
     assert!(!host.directory().join("etc").exists());
 }
 
 #[test]
-fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
+fn agent_reloads_changed_settings_and_survives_an_invalid_file() {
     let host = Host::new();
     let (one, two) = (TestEtcd::start(host.namespaces()), TestEtcd::start(host.namespaces()));
     setup(&host, "").status(0);
@@ -139,7 +139,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
 
 /// Release 47bf2135 wrote the options into the hook, and had no file of settings.
 #[test]
-fn a_host_of_an_earlier_release_keeps_its_store_and_gets_the_file() {
+fn upgraded_host_keeps_its_store_and_gets_a_settings_file() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());
     setup(&host, &format!("--kv {}", etcd.url)).status(0);
@@ -179,7 +179,7 @@ fn a_host_of_an_earlier_release_keeps_its_store_and_gets_the_file() {
 }
 
 #[test]
-fn the_agent_follows_the_usual_engines_beside_that_of_the_commands() {
+fn agent_watches_default_engines_besides_the_configured_one() {
     let host = Host::new();
     setup(&host, "--engine unix:///run/podman/podman.sock").status(0);
     assert_eq!(Agent::start(&host).status_list("engines").len(), 2);
@@ -204,7 +204,7 @@ fn doctor_shows_where_each_setting_comes_from() {
 }
 
 #[test]
-fn paths_are_saved_whole_and_secrets_are_roots_alone() {
+fn setup_saves_absolute_paths_and_keeps_secrets_root_only() {
     let host = Host::new();
     let secret = host.directory().join("secret");
     fs::write(&secret, "word\n").unwrap();

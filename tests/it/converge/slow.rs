@@ -17,7 +17,7 @@ use crate::support::{Host, TestEtcd};
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[test]
-fn others_are_repaired_while_a_dhcp_server_is_waited_for() {
+fn agent_repairs_other_targets_while_waiting_for_a_dhcp_server() {
     let DhcpLan { host, srv, .. } = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &srv,
@@ -55,7 +55,7 @@ fn others_are_repaired_while_a_dhcp_server_is_waited_for() {
 }
 
 #[test]
-fn the_silence_of_the_store_is_remembered() {
+fn repairs_do_not_each_wait_for_a_hung_store() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());
     let shared = [("NETPIPE_KV", etcd.url.as_str())];

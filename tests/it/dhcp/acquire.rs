@@ -12,7 +12,7 @@ use super::server::{
 const RANGE: &str = "--dhcp-range=10.9.0.50,10.9.0.60,120";
 
 #[test]
-fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
+fn attach_gets_a_lease_from_udhcpd_and_applies_its_options() {
     let lan = DhcpLan::new();
     let before = lan.host.snapshot();
     let server = lan.start_udhcpd(
@@ -51,7 +51,7 @@ fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
 }
 
 #[test]
-fn the_address_is_in_the_registry_and_detach_gives_it_back() {
+fn a_leased_address_is_registered_and_detach_releases_it() {
     let lan = DhcpLan::new();
     let server = lan.start_dnsmasq(RANGE);
     lan.netpipe("attach netns:blue br0 dhcp 10.8.0.5/24").status(0);
@@ -71,7 +71,7 @@ fn the_address_is_in_the_registry_and_detach_gives_it_back() {
 }
 
 #[test]
-fn an_address_of_somebody_else_is_declined_and_nothing_is_attached() {
+fn another_containers_address_is_declined_and_attach_fails() {
     let lan = DhcpLan::new();
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.77/24").status(0);
@@ -108,7 +108,7 @@ fn without_a_server_nothing_is_attached() {
 }
 
 #[test]
-fn classless_routes_come_before_the_router() {
+fn classless_routes_take_precedence_over_the_router_option() {
     let lan = DhcpLan::new();
     let routes = "--dhcp-option=121,10.77.0.0/16,10.9.0.9,0.0.0.0/0,10.9.0.2";
     let _server = lan.start_dnsmasq(&format!("{RANGE} {routes} --dhcp-option=3,10.9.0.1"));
@@ -121,7 +121,7 @@ fn classless_routes_come_before_the_router() {
 }
 
 #[test]
-fn a_default_route_that_is_there_stays_unless_it_is_asked_for() {
+fn an_existing_default_route_is_replaced_only_on_request() {
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq(RANGE);
     crate::support::fixtures::add_default_uplink(&lan.blue);
@@ -139,7 +139,7 @@ fn a_default_route_that_is_there_stays_unless_it_is_asked_for() {
 }
 
 #[test]
-fn the_client_is_the_same_each_time_or_as_told() {
+fn client_id_and_hostname_are_stable_unless_overridden() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -187,7 +187,7 @@ fn lost_messages_are_repeated_and_a_second_server_is_ignored() {
 }
 
 #[test]
-fn of_two_servers_one_that_does_not_confirm_is_left() {
+fn client_switches_to_a_second_server_if_the_first_sends_no_ack() {
     let lan = DhcpLan::new();
     // One server offers first and never acknowledges; the other does both.
     let mut first = true;
@@ -212,7 +212,7 @@ fn of_two_servers_one_that_does_not_confirm_is_left() {
 }
 
 #[test]
-fn a_repair_asks_for_the_same_address_and_takes_what_comes() {
+fn repair_requests_the_same_address_and_accepts_another() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -252,7 +252,7 @@ fn a_repair_asks_for_the_same_address_and_takes_what_comes() {
 }
 
 #[test]
-fn a_lease_that_is_over_is_told_and_renewed() {
+fn an_expired_lease_is_reported_and_renewed() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -294,7 +294,7 @@ fn an_attachment_is_extended_by_a_lease() {
 }
 
 #[test]
-fn a_replacement_gives_back_what_it_does_not_ask_for() {
+fn a_replacement_releases_the_lease_that_it_no_longer_needs() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -324,7 +324,7 @@ fn a_replacement_gives_back_what_it_does_not_ask_for() {
 }
 
 #[test]
-fn who_is_refused_again_and_again_asks_with_pauses() {
+fn client_backs_off_after_repeated_naks() {
     let lan = DhcpLan::new();
     let count = Arc::new(AtomicU32::new(0));
     let counted = count.clone();

@@ -238,7 +238,7 @@ fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
 
 /// Most rows fail only at the timeout, so several run at once.
 #[test]
-fn nonsense_is_refused_or_left_out() {
+fn malformed_replies_are_refused_or_ignored() {
     let rows = Mutex::new(ROWS.iter());
     let next = || rows.lock().unwrap().next();
     let wrong = thread::scope(|scope| {

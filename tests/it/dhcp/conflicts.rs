@@ -26,7 +26,7 @@ fn stranger(lan: &DhcpLan) {
 }
 
 #[test]
-fn what_a_neighbour_has_is_declined_and_another_taken() {
+fn a_neighbours_address_is_declined_and_another_is_leased() {
     let lan = DhcpLan::new();
     stranger(&lan);
     let server = ScriptedDhcpServer::start(&lan.srv, learns());
@@ -55,7 +55,7 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
 }
 
 #[test]
-fn a_server_that_insists_is_given_up_and_the_holder_named() {
+fn repeated_offers_of_a_used_address_fail_and_name_its_mac() {
     let lan = DhcpLan::new();
     stranger(&lan);
     let before = lan.host.snapshot();
@@ -75,7 +75,7 @@ fn a_server_that_insists_is_given_up_and_the_holder_named() {
 }
 
 #[test]
-fn what_the_registry_has_for_another_is_declined_though_nobody_answers() {
+fn a_registered_address_is_declined_even_without_an_arp_reply() {
     let lan = DhcpLan::new();
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
@@ -86,7 +86,7 @@ fn what_the_registry_has_for_another_is_declined_though_nobody_answers() {
 }
 
 #[test]
-fn a_holder_declines_too_and_keeps_what_it_gets_then() {
+fn renewer_declines_a_used_address_and_renews_the_next_one() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,

@@ -16,7 +16,7 @@ fn addresses(lan: &DhcpLan) -> String {
 }
 
 #[test]
-fn a_hold_renews_with_udhcpd_and_follows_it_to_another_range() {
+fn renewer_renews_with_udhcpd_and_follows_it_to_another_range() {
     let lan = DhcpLan::new();
     let server = lan.start_udhcpd((20, 30), "opt lease 6");
     let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
@@ -72,7 +72,7 @@ fn renewals_name_neither_server_nor_address_in_options() {
 }
 
 #[test]
-fn another_server_renews_what_its_own_does_not() {
+fn renewer_rebinds_to_another_server() {
     let lan = DhcpLan::new();
     let range = "--dhcp-range=10.9.0.50,10.9.0.60,120";
     let server = lan.start_dnsmasq(range);
@@ -99,7 +99,7 @@ fn another_server_renews_what_its_own_does_not() {
 }
 
 #[test]
-fn a_background_holder_comes_back_with_its_target() {
+fn background_renewer_restarts_with_its_target() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -166,7 +166,7 @@ fn a_refused_renewal_starts_over() {
 }
 
 #[test]
-fn a_server_that_is_gone_is_waited_for() {
+fn renewer_drops_an_expired_lease_and_waits_for_the_server() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -185,7 +185,7 @@ fn a_server_that_is_gone_is_waited_for() {
 }
 
 #[test]
-fn options_that_change_are_followed() {
+fn renewer_applies_changed_options() {
     let lan = DhcpLan::new();
     let with = |router: u8, mtu: u16| {
         [
@@ -222,7 +222,7 @@ fn options_that_change_are_followed() {
 }
 
 #[test]
-fn a_hold_ends_with_its_target_and_gives_back() {
+fn renewer_releases_the_lease_and_exits_when_its_target_is_removed() {
     let lan = DhcpLan::new();
     let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.60,120");
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
@@ -244,7 +244,7 @@ fn a_hold_ends_with_its_target_and_gives_back() {
 }
 
 #[test]
-fn a_hold_ends_with_a_detach_and_runs_in_the_background() {
+fn background_renewer_renews_until_detach() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -279,7 +279,7 @@ fn ends(process: u64) {
 }
 
 #[test]
-fn a_holder_in_the_background_holds_nothing_of_its_caller() {
+fn background_renewer_inherits_no_pipes_from_its_caller() {
     let lan = DhcpLan::new();
     let _server = lan.start_udhcpd((20, 30), "opt lease 600");
     // The pipe's reader waits until every process has closed it, under any descriptor number.
@@ -318,7 +318,7 @@ fn a_holder_in_the_background_holds_nothing_of_its_caller() {
 }
 
 #[test]
-fn a_link_that_was_down_and_an_address_that_was_taken_off_are_no_end() {
+fn renewer_survives_link_down_and_a_flushed_address() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -338,7 +338,7 @@ fn a_link_that_was_down_and_an_address_that_was_taken_off_are_no_end() {
 }
 
 #[test]
-fn a_server_that_refuses_everything_is_not_asked_without_end() {
+fn renewer_backs_off_after_repeated_naks() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -361,7 +361,7 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
 
 /// The agent starts renewers too, which get no more capabilities than its unit allows.
 #[test]
-fn a_holder_needs_no_more_than_the_agent_may() {
+fn renewer_works_with_the_agents_capabilities() {
     let unit = include_str!("../../../crates/host/src/setup/netpipe-agent.service");
     let may = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let may = may.unwrap().to_lowercase().replace("cap_", "+");

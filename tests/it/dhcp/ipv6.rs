@@ -7,7 +7,7 @@ const STATEFUL: &str = "--dhcp-range=fd09::100,fd09::200,64,120 --enable-ra \
 const ADVERTISED: &str = "--dhcp-range=fd09::,ra-only,64,600 --enable-ra --ra-param=eth0,10,300";
 
 #[test]
-fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
+fn a_dhcpv6_address_is_leased_and_released() {
     let lan = DhcpLan::new();
     let before = lan.host.snapshot();
     let server = lan.start_dnsmasq(STATEFUL);
@@ -34,7 +34,7 @@ fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
 }
 
 #[test]
-fn routers_advertise_a_prefix_for_an_address() {
+fn slaac_configures_an_address_from_an_advertised_prefix() {
     let lan = DhcpLan::new();
     let before = lan.host.snapshot();
     lan.netpipe("attach netns:blue br0 slaac --dhcp-timeout 3")
@@ -77,7 +77,7 @@ fn every_advertised_prefix_is_recorded() {
 }
 
 #[test]
-fn a_hold_renews_a_dhcpv6_lease() {
+fn renewer_renews_a_dhcpv6_lease() {
     let lan = DhcpLan::new();
     let server = lan.start_dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6").status(0);

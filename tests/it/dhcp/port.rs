@@ -13,7 +13,7 @@ fn learning(seconds: u32) -> DhcpLan {
 }
 
 #[test]
-fn a_question_waits_until_the_port_forwards() {
+fn dhcp_request_waits_until_the_port_forwards() {
     // The port's delay equals the DHCP timeout, and must not count against it.
     let lan = learning(10);
     let server = ScriptedDhcpServer::start(
@@ -25,7 +25,7 @@ fn a_question_waits_until_the_port_forwards() {
 }
 
 #[test]
-fn a_limit_that_was_given_includes_that_wait() {
+fn dhcp_timeout_includes_the_wait_for_forwarding() {
     let lan = learning(10);
     let before = lan.host.snapshot();
     for address in ["dhcp", "dhcp6", "slaac"] {

@@ -22,7 +22,7 @@ fn assert_own(lan: &DhcpLan) {
 }
 
 #[test]
-fn own_routes_come_with_the_lease_and_go_with_it() {
+fn user_routes_are_added_and_removed_with_the_lease() {
     let lan = DhcpLan::new();
     let with_router = [valid_lease_options(600), encode_option(3, &[10, 9, 0, 1])].concat();
     let _server =
@@ -57,7 +57,7 @@ fn own_routes_come_with_the_lease_and_go_with_it() {
 }
 
 #[test]
-fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
+fn a_gateway_outside_the_leased_subnet_is_reached_by_its_route() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -80,7 +80,7 @@ fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
 }
 
 #[test]
-fn own_routes_of_ipv6_come_with_an_advertised_prefix() {
+fn user_ipv6_routes_are_added_with_an_advertised_prefix() {
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq("--dhcp-range=fd09::,ra-only,64,600 --enable-ra");
     let own = "--gateway fd09::2 --route fd50::/48,via=fd09::20";
@@ -93,7 +93,7 @@ fn own_routes_of_ipv6_come_with_an_advertised_prefix() {
 }
 
 #[test]
-fn an_own_gateway_elsewhere_is_refused_once_the_subnet_is_known() {
+fn a_gateway_outside_the_leased_subnet_is_refused_without_a_route() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,
@@ -110,7 +110,7 @@ fn an_own_gateway_elsewhere_is_refused_once_the_subnet_is_known() {
 }
 
 #[test]
-fn a_holder_takes_own_routes_along_to_another_address() {
+fn renewer_keeps_user_routes_when_the_address_changes() {
     let lan = DhcpLan::new();
     let server = ScriptedDhcpServer::start(
         &lan.srv,

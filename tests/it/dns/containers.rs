@@ -89,7 +89,7 @@ fn the_agent_answers_on_the_bridge() {
 }
 
 #[test]
-fn a_leased_address_has_a_name() {
+fn a_leased_address_resolves_forward_and_in_reverse() {
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
     lan.netpipe("attach netns:blue br0 dhcp").status(0);

@@ -8,7 +8,7 @@ use crate::support::needs;
 use crate::support::poll::until;
 
 #[test]
-fn the_agent_asks_for_a_tenant_only_by_its_exit() {
+fn tenant_queries_are_forwarded_only_through_its_exit() {
     if !needs("nftables") {
         return;
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::checkout;
 
 #[test]
-fn the_servers_are_asked_in_turn() {
+fn upstream_servers_are_tried_in_order() {
     // The first two servers, the agent's own address and a closed port, yield no response.
     let scene = Scene::new(&format!(
         "nameserver 10.0.0.1\nnameserver 127.0.0.9\nnameserver 127.0.0.3\n{PATIENT}"
@@ -53,7 +53,7 @@ fn the_servers_are_asked_in_turn() {
 }
 
 #[test]
-fn only_the_answer_to_the_question_is_taken() {
+fn only_a_response_that_matches_the_query_is_accepted() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let [server, other] = ["127.0.0.2", "127.0.0.3"].map(|address| scene.server(address));
     let client = Client::new(&scene.web);
@@ -108,7 +108,7 @@ fn only_the_answer_to_the_question_is_taken() {
 }
 
 #[test]
-fn a_connection_has_many_questions_and_none_waits_for_another() {
+fn pipelined_tcp_queries_do_not_block_each_other() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let server = scene.server("127.0.0.2");
     let mut stream = connect(&scene.web);
@@ -124,7 +124,7 @@ fn a_connection_has_many_questions_and_none_waits_for_another() {
 }
 
 #[test]
-fn an_internal_network_of_podmans_has_no_outside_names() {
+fn internal_podman_network_resolves_no_external_names() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let (host, server) = (&scene.host, scene.server("127.0.0.2"));
     let inside = host.add_container("inside");

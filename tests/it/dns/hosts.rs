@@ -8,7 +8,7 @@ const HOSTS: &str = "127.0.1.1 itself nas\n0.0.0.0 blocked\nfe80::1 near\n# 192.
     192.0.2.1\tNAS.lan nas # comment\n192.0.2.2 nas db\n192.0.2.1 nas\nfd00::3 six\r\nnonsense bad";
 
 #[test]
-fn containers_find_the_names_of_the_hosts_file() {
+fn containers_resolve_names_from_the_hosts_etc_hosts() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let (server, client) = (scene.server("127.0.0.2"), Client::new(&scene.web));
     let file = scene.host.directory().join("hosts");

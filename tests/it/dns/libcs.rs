@@ -16,7 +16,7 @@ int main(int argc, char **argv) {
 }"#;
 
 #[test]
-fn a_container_finds_what_the_host_finds() {
+fn glibc_and_musl_resolve_in_a_container_as_on_the_host() {
     let scene = Scene::new("");
     let (host, directory) = (&scene.host, scene.host.directory().display());
     std::fs::write(format!("{directory}/find.c"), GETADDRINFO_C_SOURCE).unwrap();

@@ -12,7 +12,7 @@ use super::{
 };
 
 #[test]
-fn a_client_that_holds_all_it_can_leaves_the_others_served() {
+fn client_that_exhausts_its_quota_does_not_starve_others() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
@@ -76,7 +76,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
 }
 
 #[test]
-fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
+fn nxdomain_responses_do_not_each_read_the_socket_list() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let (server, client) = (scene.server("127.0.0.2"), Client::new(&scene.web));
     let bind = |_| UdpSocket::bind("0.0.0.0:0").unwrap();

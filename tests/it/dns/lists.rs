@@ -171,7 +171,7 @@ fn the_oldest_addresses_make_room(scene: &AccessFixture) {
 }
 
 #[test]
-fn a_machine_without_a_record_has_its_networks_names() {
+fn unregistered_machine_resolves_the_names_in_its_networks_list() {
     if !needs("nftables") {
         return;
     }
@@ -214,7 +214,7 @@ fn a_machine_without_a_record_has_its_networks_names() {
 }
 
 #[test]
-fn names_open_their_addresses_and_others_do_not_resolve() {
+fn listed_names_open_their_addresses_and_others_do_not_resolve() {
     if !needs("nftables") {
         return;
     }

@@ -14,7 +14,7 @@ fn await_answer(client: &Container, name: &str, wanted: &str) {
 }
 
 #[test]
-fn a_tenants_outside_names_come_from_the_servers_of_its_network() {
+fn tenant_resolves_external_names_through_its_networks_dns_servers() {
     if !needs("nftables") {
         return;
     }

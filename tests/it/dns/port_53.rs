@@ -75,7 +75,7 @@ fn other(place: &Namespaces, options: &str) -> LoggingProcess {
 }
 
 #[test]
-fn containers_ask_the_agent_and_all_others_the_other_server() {
+fn containers_query_the_agent_and_other_clients_the_other_server() {
     let host = host();
     let (db, lan) = (host.get_container("db"), host.add_container("lan"));
     host.sh(&format!(
@@ -139,7 +139,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
 }
 
 #[test]
-fn without_its_table_the_agent_listens_at_port_53() {
+fn agent_listens_on_port_53_without_its_nftables_table() {
     let host = host();
     let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
     host.sh(&format!("echo '{taken}' | nft -j -f -"));

@@ -288,7 +288,7 @@ fn each_tenant_has_names_of_its_own() {
 }
 
 #[test]
-fn a_vlan_with_the_subnet_of_its_bridge_is_not_in_the_answers() {
+fn answers_omit_containers_in_a_vlan_that_reuses_the_bridges_subnet() {
     if !crate::support::needs("vlan_filtering") {
         return;
     }

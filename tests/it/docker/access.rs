@@ -88,7 +88,7 @@ const KEPT_IN: &str = "no 192.0.2.2 444; yes 192.0.2.2 443";
 const DB: &str = "--ip 10.1.0.9 -l 'netpipe.in=80 from api'";
 
 #[test]
-fn labels_hold_before_the_first_instruction() {
+fn list_labels_are_enforced_before_the_first_instruction() {
     let mut site = start_fixture();
     let _world = shop(&site);
     add_network(&site, "back --tenant acme --subnet 10.2.0.0/24");
@@ -148,7 +148,7 @@ fn labels_hold_before_the_first_instruction() {
 }
 
 #[test]
-fn a_vlan_takes_the_outbound_label_and_refuses_the_inbound_one() {
+fn vlan_accepts_the_outbound_label_and_refuses_the_inbound_one() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
@@ -254,7 +254,7 @@ fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
 }
 
 #[test]
-fn lists_hold_on_dockers_networks_also_without_the_agent() {
+fn lists_are_enforced_on_dockers_networks_even_without_the_agent() {
     let mut site = start_fixture();
     let _world = shop(&site);
     lists_hold_on_dockers_bridge(&site);
@@ -274,7 +274,7 @@ fn lists_hold_on_dockers_networks_also_without_the_agent() {
 }
 
 #[test]
-fn an_images_name_keeps_the_limit_of_the_networks_wildcard() {
+fn name_in_an_image_label_keeps_the_networks_wildcard_restriction() {
     let site = start_fixture();
     let (world, _servers) = shop(&site);
     add_network(&site, "shop --out *.corp.example");
@@ -297,7 +297,7 @@ fn an_images_name_keeps_the_limit_of_the_networks_wildcard() {
 }
 
 #[test]
-fn a_compose_project_has_its_lists_and_names_at_once() {
+fn compose_project_starts_with_its_lists_and_names_in_place() {
     skip_unless_docker_28();
     let site = start_fixture();
     let (world, _servers) = shop(&site);
@@ -339,7 +339,7 @@ networks: {{default: {{name: shop, external: true}}}}
 }
 
 #[test]
-fn a_job_that_ends_at_once_gets_a_suggestion_with_its_names() {
+fn denied_suggests_dns_names_for_a_short_lived_job() {
     skip_unless_docker_28();
     let site = start_fixture();
     let (_world, _servers) = shop(&site);
@@ -370,7 +370,7 @@ networks: {{default: {{name: shop, external: true}}}}
 }
 
 #[test]
-fn labels_hold_while_the_store_is_down_and_docker_starts() {
+fn labels_are_enforced_when_docker_restarts_during_a_store_outage() {
     let mut site = start_fixture();
     let mut etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
@@ -409,7 +409,7 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
 }
 
 #[test]
-fn before_docker_28_labels_hold_from_the_first_instruction_too() {
+fn labels_are_enforced_from_the_first_instruction_before_docker_28() {
     let site = DriverFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     let _world = shop(&site);
     serve(&site, "db", &format!("--network shop {DB} {OUT}"), KEPT_IN);
@@ -430,7 +430,7 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
 
 /// This agent does not see Docker's mounts, among which are the namespaces of containers.
 #[test]
-fn a_container_that_cannot_be_identified_starts_closed() {
+fn unidentified_container_starts_with_its_traffic_blocked() {
     let site = DriverFixture::new(None);
     let _world = shop(&site);
     serve(&site, "db", &format!("--network shop {OUT}"), "no 192.0.2.2 444");

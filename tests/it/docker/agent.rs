@@ -11,7 +11,7 @@ use crate::support::Host;
 
 /// systemd keeps Docker's socket open, and starts Docker on any connection.
 #[test]
-fn nobody_asks_an_engine_that_was_stopped() {
+fn stopped_socket_activated_engine_gets_no_requests() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let listener = host.namespaces().run(|| UnixListener::bind("/run/docker.sock"));
@@ -64,7 +64,7 @@ fn nobody_asks_an_engine_that_was_stopped() {
 }
 
 #[test]
-fn an_engine_behind_a_symbolic_link_is_heard_again() {
+fn agent_reconnects_to_an_engine_behind_a_symlink() {
     let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();

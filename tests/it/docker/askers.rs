@@ -235,7 +235,7 @@ fn only_a_request_holds_up_a_drain(site: &DriverFixture, asker: &Namespaces) {
 }
 
 #[test]
-fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
+fn discovery_lists_only_ready_containers_in_the_clients_networks() {
     if !needs("nftables") {
         return;
     }
@@ -309,7 +309,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
 }
 
 #[test]
-fn sidecars_are_listed_and_unhealthy_containers_on_request() {
+fn discovery_lists_sidecars_and_on_request_unhealthy_containers() {
     if !needs("nftables") {
         return;
     }

@@ -4,7 +4,7 @@ use super::engine::{Container, Engine};
 use crate::support::Host;
 
 #[test]
-fn by_name_id_and_prefix_it_is_the_same_container() {
+fn name_id_and_id_prefix_select_the_same_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let name = &web.name;
@@ -31,7 +31,7 @@ fn by_name_id_and_prefix_it_is_the_same_container() {
 }
 
 #[test]
-fn with_dockers_own_network_two_containers_reach_each_other() {
+fn two_containers_reach_each_other_despite_dockers_forward_policy() {
     let engine = Engine::docker();
     let host = engine.host();
     let policy = host.sh("iptables -S FORWARD; cat /proc/sys/net/bridge/bridge-nf-call-iptables");
@@ -104,7 +104,7 @@ fn a_stopped_container_is_a_clear_error() {
 }
 
 #[test]
-fn a_container_named_host_keeps_that_word() {
+fn container_named_host_takes_precedence_over_the_host_keyword() {
     let (engine, host) = (Engine::docker(), Host::new());
     let call = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let hint = "for this host itself, write `/proc/self/ns/net`";
@@ -143,7 +143,7 @@ fn a_container_in_the_hosts_network_is_refused() {
 }
 
 #[test]
-fn a_name_that_is_nearly_a_containers_is_answered_with_it() {
+fn misspelt_container_name_gets_a_suggestion() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     host.command(format!("attach {}x br0 10.0.0.5/24", web.name))
@@ -171,7 +171,7 @@ fn a_compose_services_name_is_answered_with_its_own_container() {
 }
 
 #[test]
-fn a_container_nobody_knows_is_not_found() {
+fn unknown_container_is_reported_as_not_found() {
     let (engine, host) = (Engine::docker(), Host::new());
     let before = host.snapshot();
     for target in ["it-nobody", "docker:it-nobody", "ffffffffffff"] {
@@ -186,7 +186,7 @@ fn a_container_nobody_knows_is_not_found() {
 }
 
 #[test]
-fn podman_answers_alike() {
+fn attach_check_and_detach_work_with_podman() {
     let (engine, host) = (Engine::podman(), Host::new());
     let web = engine.run("--network none");
     host.netpipe(format!("--engine {} attach {} br0 10.0.0.5/24", engine.url, web.name))

@@ -15,7 +15,7 @@ fn running() -> Value {
 }
 
 #[test]
-fn an_engine_with_an_empty_data_directory_frees_nothing() {
+fn gc_frees_nothing_if_the_engines_data_directory_is_empty() {
     for (images, status) in [(0, 1), (1, 0)] {
         let host = Host::new();
         host.add_container("blue");
@@ -67,7 +67,7 @@ fn an_engine_in_a_virtual_machine_is_refused() {
 }
 
 #[test]
-fn a_state_that_only_podman_has_is_one_to_wait_in() {
+fn attach_waits_for_a_container_in_podmans_stopped_state() {
     let host = Host::new();
     let version = json!({ "Version": "5.5.0", "ApiVersion": "1.41" });
     let web = json!({

@@ -50,7 +50,7 @@ fn the_agents_start_does_not_list_the_namespaces_for_each_backend() {
 }
 
 #[test]
-fn a_start_looks_at_no_other_container() {
+fn container_start_inspects_no_other_container() {
     if !needs("nftables") {
         return;
     }
@@ -92,7 +92,7 @@ fn a_start_looks_at_no_other_container() {
 }
 
 #[test]
-fn status_needs_no_thread_and_no_read_of_the_network_for_each_container() {
+fn status_threads_and_store_reads_do_not_grow_with_containers() {
     const MORE_CONTAINERS: usize = 6;
 
     if !needs("nftables") {
@@ -175,7 +175,7 @@ fn end_unnoticed(site: &DriverFixture, name: &str) {
 }
 
 #[test]
-fn a_link_that_docker_hands_back_after_its_record_has_gone_is_removed() {
+fn link_returned_by_docker_is_deleted_if_its_record_is_gone() {
     if !needs("nftables") {
         return;
     }

@@ -138,7 +138,7 @@ fn fabric() -> [Machine; 2] {
 }
 
 #[test]
-fn a_project_makes_its_tenant_on_two_hosts() {
+fn compose_project_creates_its_tenant_on_two_hosts() {
     let [one, mut two] = fabric();
     let (app, both) = ("shop-app-1", [(&one, COMPOSE[0]), (&two, COMPOSE[1])]);
     let at_once = |line: &str| {
@@ -244,7 +244,7 @@ fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
 }
 
 #[test]
-fn a_network_goes_with_dockers_unless_it_was_added() {
+fn network_is_removed_with_dockers_unless_created_by_network_add() {
     let mut machine = Machine::new("h1");
     machine.start_agent();
     let world = Namespaces::new_container();
@@ -365,7 +365,7 @@ fn two_tenants_have_one_subnet_with_netpipes_allocator() {
 }
 
 #[test]
-fn netpipe_does_not_remove_a_network_that_docker_made() {
+fn network_del_refuses_a_network_created_by_docker() {
     skip_unless_docker_28();
     let mut machine = Machine::new("h1");
     machine.start_agent();
@@ -393,7 +393,7 @@ fn netpipe_does_not_remove_a_network_that_docker_made() {
 }
 
 #[test]
-fn a_name_in_several_networks_is_answered_in_dockers_order() {
+fn name_in_several_networks_resolves_in_dockers_order() {
     let mut machine = Machine::new("h1");
     machine.start_agent();
     // The last name exceeds netpipe's limit for network names.
@@ -423,7 +423,7 @@ fn a_name_in_several_networks_is_answered_in_dockers_order() {
 }
 
 #[test]
-fn a_service_returns_with_its_port_and_name_after_dockers_crash() {
+fn service_keeps_its_port_and_name_after_a_docker_crash() {
     let mut machine = Machine::new("h1");
     machine.start_agent();
     let project = "services: {web: {image: local/busybox, stop_signal: SIGKILL, restart: always, ports: ['8080:80'],
@@ -444,7 +444,7 @@ networks: {default: {driver: netpipe, driver_opts: {tenant: acme}, ipam: {config
 }
 
 #[test]
-fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
+fn address_reused_during_an_outage_inherits_no_name() {
     skip_unless_docker_28();
     let [one, two] = fabric();
     let shop = one.call("network add shop --tenant acme --subnet 10.1.0.0/24");

@@ -14,17 +14,17 @@ fn finds_it(change: impl for<'a> FnOnce(&Host, &str, TestCommand<'a>) -> TestCom
 }
 
 #[test]
-fn docker_host() {
+fn engine_is_found_through_docker_host() {
     finds_it(|_, url, call| call.env("DOCKER_HOST", url));
 }
 
 #[test]
-fn the_option_wins_over_the_environment() {
+fn netpipe_engine_overrides_docker_host() {
     finds_it(|_, url, call| call.env("DOCKER_HOST", "unix:///no/such").env("NETPIPE_ENGINE", url));
 }
 
 #[test]
-fn the_usual_socket() {
+fn engine_is_found_at_the_default_socket() {
     finds_it(|host, url, call| {
         let socket = url.strip_prefix("unix://").unwrap().to_owned();
         host.sh(&format!("ln -s {socket} /run/docker.sock"));
@@ -34,7 +34,7 @@ fn the_usual_socket() {
 }
 
 #[test]
-fn podmans_socket_where_there_is_no_docker() {
+fn podmans_socket_is_used_without_docker() {
     let (engine, host) = (Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let socket = engine.url.strip_prefix("unix://").unwrap();
@@ -47,7 +47,7 @@ fn podmans_socket_where_there_is_no_docker() {
 }
 
 #[test]
-fn the_other_one_is_named_if_it_has_the_container() {
+fn error_names_the_other_engine_that_has_the_container() {
     let (docker, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = podman.run("--network none");
     let socket = podman.url.strip_prefix("unix://").unwrap();
@@ -70,7 +70,7 @@ fn context(directory: &std::path::Path, url: &str) {
 }
 
 #[test]
-fn the_context_that_is_in_use() {
+fn engine_is_found_through_the_current_docker_context() {
     finds_it(|host, url, call| {
         let config = host.directory().join(".docker");
         context(&config, url);
@@ -80,7 +80,7 @@ fn the_context_that_is_in_use() {
 }
 
 #[test]
-fn an_empty_directory_of_docker_is_the_usual_one() {
+fn empty_docker_config_variable_means_the_default_directory() {
     finds_it(|host, url, call| {
         let config = host.directory().join(".docker");
         context(&config, url);
@@ -90,7 +90,7 @@ fn an_empty_directory_of_docker_is_the_usual_one() {
 }
 
 #[test]
-fn a_context_by_the_environment_in_a_configuration_elsewhere() {
+fn engine_is_found_through_docker_context_and_docker_config() {
     finds_it(|host, url, call| {
         let config = host.directory().join("elsewhere");
         context(&config, url);

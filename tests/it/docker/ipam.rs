@@ -139,7 +139,7 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
 }
 
 #[test]
-fn a_wrong_network_is_refused_in_dockers_own_output() {
+fn invalid_network_is_refused_in_dockers_own_output() {
     let site = Site::new();
     let _agent = site.agent();
     for (options, why) in [

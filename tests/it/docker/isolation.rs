@@ -49,16 +49,16 @@ fn only_published_ports_are_reached(programs: &str) {
 }
 
 #[test]
-fn docker_20() {
+fn only_published_ports_are_reachable_with_docker_20() {
     only_published_ports_are_reached("NETPIPE_TEST_DOCKER20");
 }
 
 #[test]
-fn docker_26() {
+fn only_published_ports_are_reachable_with_docker_26() {
     only_published_ports_are_reached("NETPIPE_TEST_DOCKER26");
 }
 
 #[test]
-fn docker_28() {
+fn only_published_ports_are_reachable_with_docker_28() {
     only_published_ports_are_reached("NETPIPE_TEST_DOCKER28");
 }

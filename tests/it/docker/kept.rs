@@ -62,7 +62,7 @@ fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
 
 /// The recipe of docs/proxy.md. Without the priority, Docker would choose `blog` by its name.
 #[test]
-fn a_shared_proxy_leaves_and_is_reached_through_its_own_network() {
+fn shared_proxy_uses_its_own_network_for_inbound_and_outbound_traffic() {
     skip_unless_docker_28();
     let site = start_fixture();
     let world = create_external_netns(&site);

@@ -4,7 +4,7 @@ use super::engine::Engine;
 use crate::support::Host;
 
 #[test]
-fn a_wire_of_two_containers_lives_on_over_a_restart_of_either() {
+fn veth_between_two_containers_survives_a_restart_of_either() {
     let (engine, host) = (Engine::docker(), Host::new());
     let netpipe = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let (web, db) = (engine.run("--network none"), engine.run("--network none"));
@@ -32,7 +32,7 @@ fn a_wire_of_two_containers_lives_on_over_a_restart_of_either() {
 }
 
 #[test]
-fn a_nic_of_the_host_serves_a_container_and_comes_home() {
+fn moved_nic_works_in_a_container_and_returns_to_the_host() {
     let (engine, host) = (Engine::docker(), Host::new());
     let netpipe = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let lan = host.add_container("lan");
@@ -56,7 +56,7 @@ fn a_nic_of_the_host_serves_a_container_and_comes_home() {
 }
 
 #[test]
-fn a_port_of_a_vlan_is_one_after_a_restart_too() {
+fn vlan_port_keeps_its_vlan_after_a_restart() {
     let (engine, host) = (Engine::docker(), Host::new());
     host.start_ovs();
     let netpipe = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();

@@ -15,7 +15,7 @@ fn attached<'a>(host: &Host, engine: &'a Engine) -> Container<'a> {
 }
 
 #[test]
-fn a_restart_is_drift_and_repair_wires_it_again() {
+fn restart_causes_drift_and_repair_reattaches_the_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
     let mac = |web: &Container<'_>| web.sh("ip -o link show eth1 | grep -o 'link/ether [^ ]*'");
@@ -34,7 +34,7 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
 }
 
 #[test]
-fn the_same_attach_after_a_restart_wires_it_again() {
+fn repeated_attach_reattaches_a_restarted_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
     web.run_cli("restart -t 2");
@@ -44,7 +44,7 @@ fn the_same_attach_after_a_restart_wires_it_again() {
 }
 
 #[test]
-fn a_stopped_one_keeps_what_it_has() {
+fn stopped_container_keeps_its_records_and_addresses() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
     web.run_cli("stop -t 2");
@@ -64,7 +64,7 @@ fn a_stopped_one_keeps_what_it_has() {
 }
 
 #[test]
-fn a_removed_one_is_detached_by_name_or_id() {
+fn removed_container_is_detached_by_name_or_id() {
     for by_id in [false, true] {
         let (engine, host) = (Engine::docker(), Host::new());
         let web = attached(&host, &engine);
@@ -80,7 +80,7 @@ fn a_removed_one_is_detached_by_name_or_id() {
 }
 
 #[test]
-fn a_removed_one_is_collected() {
+fn gc_releases_a_removed_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
     web.run_cli("rm -f");
@@ -92,7 +92,7 @@ fn a_removed_one_is_collected() {
 }
 
 #[test]
-fn one_that_was_made_anew_is_plugged_in_again() {
+fn recreated_container_is_reattached() {
     let (engine, host) = (Engine::docker(), Host::new());
     let old = attached(&host, &engine);
     old.run_cli("rm -f");
@@ -130,7 +130,7 @@ fn without_its_engine_a_container_can_still_be_detached() {
 }
 
 #[test]
-fn without_its_engine_a_displaced_route_cannot_be_put_back() {
+fn detach_fails_if_restoring_a_route_needs_an_unreachable_engine() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("");
     let before = web.sh("ip route show default");
@@ -148,7 +148,7 @@ fn without_its_engine_a_displaced_route_cannot_be_put_back() {
 }
 
 #[test]
-fn gc_without_the_engine_judges_no_container() {
+fn gc_changes_nothing_while_the_engine_is_unreachable() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});
@@ -164,7 +164,7 @@ fn gc_without_the_engine_judges_no_container() {
 
 /// An unreachable engine does not prove that the container is gone.
 #[test]
-fn an_address_half_added_to_a_container_whose_engine_is_down_stays_its_own() {
+fn half_added_address_stays_reserved_while_the_engine_is_down() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});

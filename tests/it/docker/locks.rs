@@ -36,7 +36,7 @@ pub fn start_lock_checking_proxy(
 }
 
 #[test]
-fn no_command_asks_an_engine_about_a_target_that_it_has_locked() {
+fn no_command_queries_the_engine_while_holding_the_targets_lock() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, db) = (engine.run("--network none"), engine.run("--network none"));
     let (url, late) = start_lock_checking_proxy(&host, &engine);

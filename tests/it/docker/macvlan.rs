@@ -16,7 +16,7 @@ fn host() -> Host {
 }
 
 #[test]
-fn it_comes_back_after_a_restart_and_goes_with_its_container() {
+fn macvlan_is_repaired_after_a_restart_and_released_with_its_container() {
     if !needs("macvlan") {
         return;
     }
@@ -41,7 +41,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
 }
 
 #[test]
-fn without_its_engine_it_cannot_be_reached() {
+fn macvlan_detach_fails_while_the_engine_is_unreachable() {
     if !needs("macvlan") {
         return;
     }

@@ -161,12 +161,12 @@ fn ports_are_published(programs: Option<String>) {
 }
 
 #[test]
-fn ports_are_published_of_todays_docker() {
+fn ports_are_published_with_current_docker() {
     ports_are_published(None);
 }
 
 #[test]
-fn ports_are_published_of_docker_20_10() {
+fn ports_are_published_with_docker_20_10() {
     ports_are_published(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
@@ -194,17 +194,17 @@ fn two_networks_at_once(programs: Option<String>) {
 }
 
 #[test]
-fn two_networks_at_once_of_todays_docker() {
+fn container_joins_two_networks_with_current_docker() {
     two_networks_at_once(None);
 }
 
 #[test]
-fn two_networks_at_once_of_docker_20_10() {
+fn container_joins_two_networks_with_docker_20_10() {
     two_networks_at_once(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
 #[test]
-fn vlans_of_a_switch_never_meet() {
+fn vlans_of_one_ovs_bridge_are_isolated() {
     let mut site = DriverFixture::new(None);
     site.host.start_ovs();
     site.restart_agent("");
@@ -302,7 +302,7 @@ fn a_renamed_container_keeps_its_link() {
 }
 
 #[test]
-fn free_addresses_are_free_everywhere() {
+fn allocation_skips_addresses_used_in_the_lan_or_by_manual_attachments() {
     let site = DriverFixture::new(None);
     let router = site.host.add_container("router");
     site.host.sh(&format!(
@@ -347,7 +347,7 @@ fn free_addresses_are_free_everywhere() {
 }
 
 #[test]
-fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
+fn short_lived_container_keeps_its_address_and_a_used_bridge_stays() {
     let site = DriverFixture::new(None);
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.105.0.0/24 -o bridge=br105 lan",
@@ -367,7 +367,7 @@ fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
 }
 
 #[test]
-fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
+fn registered_network_and_dockers_macvlan_get_addresses_from_netpipe() {
     let site = DriverFixture::new(None);
     let (host, engine) = (&site.host, &site.engine);
     host.netpipe("network add lab --bridge br108 --subnet 10.108.0.0/24").status(0);
@@ -419,11 +419,11 @@ fn wrong_options_are_refused_when_a_network_is_created() {
 }
 
 #[test]
-fn a_network_of_todays_docker() {
+fn network_lifecycle_works_with_current_docker() {
     a_network_does_what_people_expect(None);
 }
 
 #[test]
-fn a_network_of_docker_20_10() {
+fn network_lifecycle_works_with_docker_20_10() {
     a_network_does_what_people_expect(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }

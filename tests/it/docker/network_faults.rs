@@ -47,7 +47,7 @@ fn addresses(site: &DriverFixture) -> BTreeSet<String> {
 }
 
 #[test]
-fn at_the_end_engine_kernel_and_records_agree() {
+fn engine_kernel_and_records_agree_after_random_starts_and_kills() {
     let mut site = DriverFixture::new(None);
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.96.0.0/24 -o bridge=br96 lan",
@@ -96,7 +96,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
 }
 
 #[test]
-fn an_agent_that_is_killed_leaves_nothing() {
+fn agent_killed_while_creating_a_link_leaves_nothing() {
     let mut site = DriverFixture::new(None);
     let before = site.host.snapshot();
     site.create_network(
@@ -126,7 +126,7 @@ fn an_agent_that_is_killed_leaves_nothing() {
 /// Kills the agent at each step of creating and of removing a network. Docker forgets the network
 /// either way.
 #[test]
-fn a_network_that_a_killed_agent_left_half_done_goes() {
+fn network_half_created_or_removed_by_a_killed_agent_is_cleaned_up() {
     let mut site = DriverFixture::new(None);
     let before = site.host.snapshot();
     let options = "--internal --subnet 10.106.0.0/24 -o vni=106 -o remote=192.0.2.2 lan";
@@ -206,7 +206,7 @@ fn an_address_is_released_after_a_retried_removal_of_its_link() {
 /// With `live-restore`, containers keep running while Docker restarts, and it does not request
 /// their links again.
 #[test]
-fn containers_outlive_docker() {
+fn containers_keep_their_links_across_a_docker_live_restore() {
     let site = DriverFixture::new(None);
     fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
     site.private.run_engine_script(&["restart"]);
@@ -240,7 +240,7 @@ fn is_asked(site: &DriverFixture) {
 }
 
 #[test]
-fn an_answer_that_comes_late_counts() {
+fn container_starts_although_the_agent_responds_late() {
     let site = DriverFixture::new(None);
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.101.0.0/24 -o bridge=br101 lan",
@@ -257,7 +257,7 @@ fn an_answer_that_comes_late_counts() {
 }
 
 #[test]
-fn an_agent_that_is_stopped_answers_before() {
+fn agent_finishes_a_pending_call_before_exiting_on_sigterm() {
     let mut site = DriverFixture::new(None);
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.102.0.0/24 -o bridge=br102 lan",

@@ -150,7 +150,7 @@ fn start_old_agent(site: &mut DriverFixture) {
 
 /// Before Docker 28, a network without options has the same bridge and records as in 0.6.0.
 #[test]
-fn an_upgrade_closes_a_networks_bridge_while_its_containers_run() {
+fn upgrade_isolates_a_networks_bridge_while_its_containers_run() {
     let mut site = start_fixture_with_docker(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     let lan = create_external_netns(&site);
     start_old_agent(&mut site);
@@ -198,7 +198,7 @@ fn an_upgrade_closes_a_networks_bridge_while_its_containers_run() {
 }
 
 #[test]
-fn vlans_meet_neither_each_other_nor_the_host_on_dockers_gateway_bridge() {
+fn vlans_are_isolated_from_each_other_and_the_host_on_docker_gwbridge() {
     let mut site = start_fixture();
     site.host.start_ovs();
     site.restart_agent("");

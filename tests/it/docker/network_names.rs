@@ -103,12 +103,12 @@ fn the_gateway_is_listed_if_the_agent_cannot_listen_inside(site: &DriverFixture)
 }
 
 #[test]
-fn both_are_asked_of_todays_docker() {
+fn dockers_and_netpipes_names_resolve_with_current_docker() {
     both_are_asked(None);
 }
 
 #[test]
-fn both_are_asked_of_docker_20_10() {
+fn dockers_and_netpipes_names_resolve_with_docker_20_10() {
     both_are_asked(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
@@ -132,7 +132,7 @@ fn agent_with_local_server(site: &DriverFixture) -> LoggingProcess {
 
 /// Docker's own server resolves no external name here, because the engine's namespace has no uplink.
 #[test]
-fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
+fn hosts_dns_servers_resolve_external_names_except_on_internal_networks() {
     let mut site = DriverFixture::new(None);
     site.agent.kill();
     // The next agent would keep a running DNS server, which has the first agent's resolv.conf.

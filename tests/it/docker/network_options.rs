@@ -103,7 +103,7 @@ fn a_macvlan_network_keeps_its_options() {
 }
 
 #[test]
-fn a_project_on_a_plain_bridge_keeps_its_addresses_when_it_is_created_anew() {
+fn project_on_a_plain_bridge_keeps_its_addresses_when_recreated() {
     let site = DriverFixture::new(None);
     let text = "services:
   a: &service {image: local/busybox, networks: [back]}

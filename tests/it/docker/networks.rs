@@ -83,7 +83,7 @@ fn a_running_container_can_be_connected_to_more_networks_of_docker() {
 }
 
 #[test]
-fn the_last_of_two_default_routes_gives_dockers_back() {
+fn detaching_the_last_default_route_restores_dockers() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("");
     let (name, before) = (&web.name, web.sh("ip route"));
@@ -99,7 +99,7 @@ fn the_last_of_two_default_routes_gives_dockers_back() {
 }
 
 #[test]
-fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
+fn interface_is_renamed_if_a_docker_network_takes_its_name() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (one, two) = (Network::new(&engine), Network::new(&engine));
     let web = engine.run("--network none");
@@ -131,7 +131,7 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
 }
 
 #[test]
-fn a_name_that_was_asked_for_stays() {
+fn explicit_interface_name_is_never_changed_by_a_repair() {
     let (engine, host) = (Engine::docker(), Host::new());
     let network = Network::new(&engine);
     let web = engine.run("");

@@ -70,7 +70,7 @@ fn the_lamp_stack_has_a_private_network() {
 }
 
 #[test]
-fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
+fn default_route_uses_the_gateway_and_is_repaired_after_a_restart() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
     let web = engine.run("");
@@ -92,7 +92,7 @@ fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
 }
 
 #[test]
-fn a_container_that_does_not_run_is_waited_for_a_little_and_told() {
+fn pipework_waits_briefly_for_a_stopped_container_and_then_fails() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
     let later = engine.create("--network none");
@@ -110,7 +110,7 @@ fn a_container_that_does_not_run_is_waited_for_a_little_and_told() {
 }
 
 #[test]
-fn a_container_by_the_name_of_its_group_is_the_container() {
+fn engine_container_takes_precedence_over_a_cgroup_of_that_name() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
     let web = scene.web();

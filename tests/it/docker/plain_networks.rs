@@ -63,13 +63,13 @@ fn networks_appear_follow_and_go(programs: Option<String>) {
 }
 
 #[test]
-fn in_todays_docker() {
+fn mirror_networks_are_created_updated_and_removed_in_current_docker() {
     networks_appear_follow_and_go(None);
 }
 
 /// Docker before 28 asks for a gateway, which must not become the network's.
 #[test]
-fn in_docker_20_10() {
+fn mirror_networks_are_created_updated_and_removed_in_docker_20_10() {
     networks_appear_follow_and_go(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
@@ -82,7 +82,7 @@ fn docker_20_10_gets_no_network_without_ipv4() {
 }
 
 #[test]
-fn ports_need_another_network() {
+fn publishing_ports_needs_a_second_network_with_a_tenant() {
     let site = start_fixture();
     add_network(&site, &format!("lan --bridge br1 {SUBNET}"));
     add_network(&site, "shop");
@@ -97,7 +97,7 @@ fn ports_need_another_network() {
 }
 
 #[test]
-fn a_network_on_a_parent_appears() {
+fn network_with_a_parent_nic_is_mirrored_in_docker() {
     let site = start_fixture();
     site.host.sh("ip link add lan0 up type veth peer name lan1 && ip link set lan1 up");
     site.host.sh("ip address add 10.1.0.254/24 dev lan1");
@@ -110,7 +110,7 @@ fn a_network_on_a_parent_appears() {
 }
 
 #[test]
-fn a_files_network_goes_with_the_file() {
+fn apply_prune_removes_the_mirror_network() {
     let site = start_fixture();
     let file = site.host.directory().join("site.yaml");
     let apply = |networks: &str| {
@@ -126,7 +126,7 @@ fn a_files_network_goes_with_the_file() {
 }
 
 #[test]
-fn the_users_own_networks_stay() {
+fn users_own_docker_networks_are_left_alone() {
     let mut site = start_fixture();
     let id_of = |site: &DriverFixture, name: &str| {
         let line = format!("network inspect -f {{{{.Id}}}} {name}");

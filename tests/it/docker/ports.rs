@@ -21,7 +21,7 @@ fn recorded(site: &DriverFixture, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_form_works_or_is_refused_with_its_cause() {
+fn every_publish_syntax_works_or_is_refused_with_the_reason() {
     let site = start_fixture();
     let world = create_external_netns(&site);
     add_network(&site, "back --tenant acme");
@@ -113,7 +113,7 @@ fn withhold_calls_about_ports(site: &DriverFixture) {
 }
 
 #[test]
-fn they_follow_the_default_route_when_docker_does_not_call() {
+fn ports_follow_the_default_route_without_a_call_from_docker() {
     let site = start_fixture();
     let world = create_external_netns(&site);
     add_network(&site, "blog --tenant acme");

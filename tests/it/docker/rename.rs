@@ -19,7 +19,7 @@ fn renamed<'a>(host: &Host, engine: &'a Engine) -> (Container<'a>, Container<'a>
 }
 
 #[test]
-fn a_renamed_one_is_there() {
+fn renamed_container_is_found_by_its_new_name() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, other) = renamed(&host, &engine);
     drop(other);
@@ -35,7 +35,7 @@ fn a_renamed_one_is_there() {
 }
 
 #[test]
-fn another_one_under_its_old_name_takes_nothing_from_it() {
+fn new_container_with_the_old_name_takes_nothing_from_the_renamed_one() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, other) = renamed(&host, &engine);
     other.run_cli("start");
@@ -64,7 +64,7 @@ fn another_one_under_its_old_name_takes_nothing_from_it() {
 }
 
 #[test]
-fn a_renamed_one_gets_its_routes_back_by_its_old_name() {
+fn detach_by_the_old_name_restores_a_renamed_containers_routes() {
     let (engine, host) = (Engine::docker(), Host::new());
     let mut web = engine.run("");
     let before = web.sh("ip route show default");
@@ -78,7 +78,7 @@ fn a_renamed_one_gets_its_routes_back_by_its_old_name() {
 }
 
 #[test]
-fn the_engine_that_has_it_is_asked() {
+fn commands_query_the_engine_named_in_the_record() {
     let (engine, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
@@ -93,7 +93,7 @@ fn the_engine_that_has_it_is_asked() {
 }
 
 #[test]
-fn another_engine_cannot_say_that_it_is_gone() {
+fn gc_keeps_a_record_whose_own_engine_is_unreachable() {
     let (engine, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
@@ -119,7 +119,7 @@ fn without_engine(value: &str) -> String {
 }
 
 #[test]
-fn of_a_record_without_an_engine_the_kernel_has_a_say() {
+fn gc_keeps_a_live_link_of_an_unknown_engine() {
     let (engine, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
@@ -143,7 +143,7 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
 }
 
 #[test]
-fn a_record_without_an_engine_ends_with_its_boot() {
+fn gc_releases_a_record_of_an_unknown_engine_after_a_reboot() {
     let (engine, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);

@@ -6,7 +6,7 @@ use crate::support::poll::{RECONNECT_TIMEOUT, until, until_within};
 use crate::support::{TestEtcd, needs};
 
 #[test]
-fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
+fn known_service_works_without_the_store_and_is_removed_with_its_network() {
     if !needs("nftables") {
         return;
     }

@@ -36,7 +36,7 @@ fn await_problems(site: &DriverFixture, wanted: &[&str]) -> Value {
 }
 
 #[test]
-fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
+fn each_broken_server_is_one_problem_until_stopped() {
     let site = start_fixture();
     add_network(&site, "shop");
     for (options, command) in [
@@ -111,7 +111,7 @@ fn jobs_and_a_stopped_service_raise_no_alarm() {
 }
 
 #[test]
-fn an_invalid_announced_port_is_a_label_mistake() {
+fn status_reports_an_invalid_service_port_as_a_label_mistake() {
     let site = start_fixture();
     add_network(&site, "shop");
     for options in [

@@ -205,7 +205,7 @@ fn trace_and_ip_list_know_replicas_and_stopped_containers() {
 }
 
 #[test]
-fn the_way_out_follows_a_containers_networks() {
+fn outbound_access_depends_on_the_containers_networks() {
     let site = start_fixture();
     let world = create_external_netns(&site);
     add_network(&site, "shop --tenant mall --subnet 10.1.0.0/24");
@@ -243,7 +243,7 @@ networks:
 
 /// Ansible's `docker_network: {name: shop}` does that, because it means the driver `bridge`.
 #[test]
-fn status_tells_that_a_bridge_has_replaced_a_tenants_network() {
+fn agent_warns_when_a_bridge_network_replaces_a_tenants_network() {
     let site = start_fixture();
     let docker = |line: &str| site.engine.run_cli(line).status(0);
     site.host.netpipe("network add shop").status(0);
@@ -270,7 +270,7 @@ fn status_tells_that_a_bridge_has_replaced_a_tenants_network() {
 }
 
 #[test]
-fn docker_has_a_network_for_each_served_one() {
+fn every_managed_network_is_mirrored_in_docker() {
     let mut site = start_fixture();
     site.host.start_ovs();
     site.restart_agent("");
@@ -334,7 +334,7 @@ networks:
 }
 
 #[test]
-fn a_container_of_podmans_may_have_the_name_of_one_of_dockers() {
+fn podman_and_docker_containers_may_share_a_name() {
     let site = start_fixture();
     add_network(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     add_network(&site, "blog --tenant emca --subnet 10.1.0.0/24");

@@ -37,7 +37,7 @@ fn await_request(told: &Receiver<String>, path: &str) {
 }
 
 #[test]
-fn it_returns_when_the_container_starts() {
+fn wait_returns_when_the_container_starts() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.create("--network none");
     let (child, told) = waiting(&host, &engine, &web);
@@ -51,7 +51,7 @@ fn it_returns_when_the_container_starts() {
 }
 
 #[test]
-fn it_waits_for_a_container_that_is_yet_to_be_made() {
+fn wait_accepts_a_container_that_is_created_later() {
     let (engine, host) = (Engine::docker(), Host::new());
     let name = Engine::unique_name();
     let (tell, told) = channel();
@@ -67,7 +67,7 @@ fn it_waits_for_a_container_that_is_yet_to_be_made() {
 }
 
 #[test]
-fn a_start_between_question_and_subscription_is_not_missed() {
+fn start_between_inspect_and_event_subscription_is_not_missed() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.create("--network none");
     let (name, docker) = (web.name.clone(), Engine::docker());
@@ -84,7 +84,7 @@ fn a_start_between_question_and_subscription_is_not_missed() {
 }
 
 #[test]
-fn of_a_running_container_there_is_nothing_to_wait_for() {
+fn wait_returns_for_a_running_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24 --wait", web.name);
@@ -93,7 +93,7 @@ fn of_a_running_container_there_is_nothing_to_wait_for() {
 }
 
 #[test]
-fn it_gives_up_when_the_time_is_over() {
+fn wait_fails_after_its_timeout() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.create("--network none");
     let before = host.snapshot();
@@ -110,7 +110,7 @@ fn it_gives_up_when_the_time_is_over() {
 }
 
 #[test]
-fn a_signal_ends_it() {
+fn signal_interrupts_the_wait() {
     for (signal, status) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143)] {
         let (engine, host) = (Engine::docker(), Host::new());
         let web = engine.create("--network none");

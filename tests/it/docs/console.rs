@@ -105,7 +105,7 @@ pub fn matches_expected_lines(pattern: &[String], lines: &[String]) -> bool {
 }
 
 #[test]
-fn patterns_are_strict() {
+fn output_patterns_match_strictly() {
     let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
     for (pattern, text, fit) in [
         ("a…c", "abc", true),

@@ -96,14 +96,14 @@ fn run_examples(runner: &Runner) {
 }
 
 #[test]
-fn those_for_containers_and_links_run() {
+fn examples_run_for_containers_and_links() {
     if needs("nftables") && needs("macvlan") && needs("vxlan") && needs("ovs") {
         run_examples(&Runner::Containers);
     }
 }
 
 #[test]
-fn those_for_the_store_and_the_fabric_run() {
+fn examples_run_for_the_store_and_the_fabric() {
     require_env_var("NETPIPE_TEST_ETCD35");
     if needs("nftables") && needs("vxlan") {
         run_examples(&Runner::Store);
@@ -111,7 +111,7 @@ fn those_for_the_store_and_the_fabric_run() {
 }
 
 #[test]
-fn those_for_vlans_gre_and_netem_run() {
+fn examples_run_for_vlans_gre_and_netem() {
     if KERNEL_FEATURES.into_iter().all(needs) {
         run_examples(&Runner::OtherKernel);
     }

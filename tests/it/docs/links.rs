@@ -80,7 +80,7 @@ fn fault(file: &Path, target: &str) -> Option<&'static str> {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn all_documentation_links_resolve() {
     let mut files = below(&repo_root().join("docs"));
     let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"];
     files.extend(top.map(|name| repo_root().join(name)));
@@ -100,7 +100,7 @@ fn links_lead_somewhere() {
 }
 
 #[test]
-fn a_link_that_leads_nowhere_is_found() {
+fn link_checker_detects_a_broken_link() {
     let page = "# Docker's `br0`\n[a](b#c) ![d](e)\n```sh\n# no heading [f](g)\n```\n[h](#i)";
     assert_eq!(targets(page), ["b#c", "e", "#i"]);
     assert_eq!(anchors(page), ["dockers-br0"]);

@@ -61,7 +61,7 @@ fn replay(reader: &ExampleRunner, block: &[ExampleCommand]) {
 }
 
 #[test]
-fn examples_beside_an_engine() {
+fn old_manuals_examples_still_run_with_an_engine() {
     let pages = read_pages();
     assert!(pages.iter().any(|page| !page.plain.is_empty()));
     for page in pages.iter().filter(|page| !page.plain.is_empty()) {

@@ -144,7 +144,7 @@ fn every_sh_block_is_run_or_listed() {
 }
 
 #[test]
-fn a_block_without_a_test_and_a_test_without_a_block_are_found() {
+fn checker_detects_untested_blocks_and_stale_block_references() {
     let page = "```sh\nrun\n```\n- item\n  ```sh\n  new\n  ```\n```console\n$ other\n```\n";
     let scene = "retry block a.md 'run' 1d\n# block a.md 'new'\nblock a.md \"old 'one'\"\n";
     assert_eq!(

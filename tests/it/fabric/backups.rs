@@ -113,7 +113,7 @@ fn a_host_of_the_fabric_restores_it_and_the_old_voter_follows() {
 }
 
 #[test]
-fn a_daily_backup_restores_a_reinstalled_manager_and_a_later_host_returns() {
+fn daily_backup_restores_a_reinstalled_manager_and_a_newer_host_rejoins() {
     let scene = FabricFixture::with_joined_hosts(2, 1, "");
     let file = scene.host(1).directory().join("copied");
     until_within(FAILOVER_TIMEOUT, "there is no daily backup", || {
@@ -135,7 +135,7 @@ fn a_daily_backup_restores_a_reinstalled_manager_and_a_later_host_returns() {
 }
 
 #[test]
-fn a_damaged_foreign_or_outdated_file_changes_nothing() {
+fn restore_of_a_damaged_foreign_or_outdated_backup_changes_nothing() {
     let scene = FabricFixture::with_joined_hosts(4, 2, "");
     scene.await_healthy_with_voters(2, "h1");
     let (file, other) = (back_up(&scene, 1), scene.host(1).directory().join("other"));
@@ -194,7 +194,7 @@ fn create_fabric_in_etcd(scene: &FabricFixture) {
 }
 
 #[test]
-fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
+fn restore_into_etcd_recovers_the_manager_and_the_records() {
     let scene = FabricFixture::new(STORE_HOST);
     let mut etcd = start_etcd(&scene);
     create_fabric_in_etcd(&scene);
@@ -222,7 +222,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
 }
 
 #[test]
-fn an_etcd_gets_no_attachment_back_that_a_running_host_has_removed() {
+fn restore_into_etcd_skips_attachments_that_a_running_host_removed() {
     let scene = FabricFixture::new(STORE_HOST);
     let mut etcd = start_etcd(&scene);
     create_fabric_in_etcd(&scene);
@@ -267,7 +267,7 @@ fn an_etcd_gets_no_attachment_back_that_a_running_host_has_removed() {
 }
 
 #[test]
-fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
+fn host_removed_after_the_backup_stays_locked_out() {
     let scene = FabricFixture::with_joined_hosts(4, 3, "");
     scene.await_healthy_with_voters(1, "h1 h2 h3");
     scene.add_tenant_network(1, "acme", "");
@@ -290,7 +290,7 @@ fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
 }
 
 #[test]
-fn a_replaced_host_and_one_that_nobody_knows_of_come_back() {
+fn rejoined_and_unknown_hosts_return_after_a_restore() {
     let scene = FabricFixture::with_joined_hosts(4, 2, "");
     scene.add_tenant_network(1, "acme", "");
     let _before = scene.start_container(2, "acme", 5);

@@ -121,7 +121,7 @@ impl Run {
 }
 
 #[test]
-fn each_fault_ends_with_all_tenants_whole_and_apart() {
+fn tenants_stay_connected_and_isolated_after_each_fault() {
     let seed = env_number("NETPIPE_FABRIC_SEED").unwrap_or(1);
     let scene = FabricFixture::with_joined_hosts(HOSTS, HOSTS, "");
     for tenant in ["acme", "emca"] {

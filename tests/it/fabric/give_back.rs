@@ -50,7 +50,7 @@ fn no_route_has_changed(log: &str) {
 }
 
 #[test]
-fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
+fn hosts_republish_records_after_a_restore_and_keep_their_routes() {
     let scene = FabricFixture::new(STORE_HOST);
     let mut first = start_etcd(&scene);
     let token = scene.init_fabric(&format!("--kv {ETCD_URL}"));
@@ -125,7 +125,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
 }
 
 #[test]
-fn a_wiped_store_takes_no_name_from_the_access_lists() {
+fn wiped_store_removes_no_name_from_the_access_lists() {
     if !needs("nftables") {
         return;
     }

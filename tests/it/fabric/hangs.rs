@@ -40,6 +40,6 @@ fn a_frozen_member_is_restarted() {
 }
 
 #[test]
-fn a_frozen_controller_takes_its_frozen_member_along() {
+fn frozen_controller_and_member_are_both_restarted() {
     are_replaced(&["controller", "serve"]);
 }

@@ -63,7 +63,7 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
 }
 
 #[test]
-fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
+fn host_joins_only_one_fabric_and_init_and_join_are_idempotent() {
     let scene = FabricFixture::with_joined_hosts(4, 1, "");
     let (once, good) = (scene.create_join_token("--uses 1"), scene.create_join_token(""));
     scene.join_fabric(2, &once);
@@ -86,7 +86,7 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
 }
 
 #[test]
-fn hosts_join_at_once_also_while_the_port_is_full() {
+fn concurrent_joins_succeed_despite_idle_connections_on_the_port() {
     let scene = FabricFixture::with_joined_hosts(6, 1, "");
     let token = scene.create_join_token("--uses 5");
     let connect =
@@ -100,7 +100,7 @@ fn hosts_join_at_once_also_while_the_port_is_full() {
 }
 
 #[test]
-fn the_port_for_joins_takes_little_from_strangers() {
+fn join_port_limits_unauthenticated_clients() {
     let scene = FabricFixture::with_joined_hosts(3, 1, "");
     let token = scene.create_join_token("");
     let connect = || {
@@ -126,7 +126,7 @@ fn the_port_for_joins_takes_little_from_strangers() {
 }
 
 #[test]
-fn hosts_bring_their_containers_along_and_take_them_away() {
+fn hosts_keep_their_containers_through_join_and_leave() {
     let scene = FabricFixture::new(2);
     // Each has a first tenant of its own, and both have `acme`.
     scene.add_tenant_network(1, "acme", "");
@@ -191,7 +191,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
 }
 
 #[test]
-fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
+fn failed_init_or_join_changes_nothing_and_a_killed_one_can_be_repeated() {
     let scene = FabricFixture::new(2);
     let twice = |number: usize, line: &str| {
         for fault in ["fail:1", "int:2", "fail:4"] {

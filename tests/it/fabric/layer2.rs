@@ -133,7 +133,7 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
 }
 
 #[test]
-fn a_container_joins_a_new_network_before_the_agent_has_heard_of_it() {
+fn container_joins_a_new_network_while_the_agent_is_stopped() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
     let _old = scene.start_container(2, "acme", 5);

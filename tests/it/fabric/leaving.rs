@@ -113,7 +113,7 @@ fn a_leave_leaves_the_agent_no_zombie() {
 }
 
 #[test]
-fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
+fn agent_started_during_a_leave_notices_the_next_join() {
     let scene = FabricFixture::with_joined_hosts(2, 1, "");
     // The agent starts again when the membership ends, and `leave` deletes the directory after that.
     let directory = scene.fabric_file_path(2, "");

@@ -190,7 +190,7 @@ tunnels: {more: {kind: vxlan, vni: 8, remote: 192.0.1.2, bridge: br0, vlan: 30}}
 }
 
 #[test]
-fn of_two_racing_commands_at_most_one_succeeds() {
+fn at_most_one_of_two_racing_commands_succeeds() {
     let site = Site::new();
     site.join();
     site.add_network("trunk").status(0);
@@ -206,7 +206,7 @@ fn of_two_racing_commands_at_most_one_succeeds() {
 }
 
 #[test]
-fn one_switch_on_two_hosts_is_a_loop_and_two_machines_are_none() {
+fn one_switch_on_two_hosts_is_a_loop_but_separate_machines_are_not() {
     let site = Site::new();
     let plug = |master| site.scene.wan.router_sh(&format!("ip link set sw2 {master}"));
     site.join();
@@ -231,7 +231,7 @@ fn one_switch_on_two_hosts_is_a_loop_and_two_machines_are_none() {
 }
 
 #[test]
-fn the_fabric_takes_no_vlan_that_leaves_through_two_other_hosts() {
+fn fabric_refuses_a_vlan_with_uplinks_on_two_other_hosts() {
     let site = Site::with_hosts(3);
     let add_port = |number| {
         let host = site.scene.host(number);

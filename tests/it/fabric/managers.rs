@@ -51,7 +51,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
 }
 
 #[test]
-fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
+fn one_voter_recovers_the_store_and_a_removed_one_deletes_the_ca_key() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     (1..=3).for_each(|number| scene.await_healthy_with_voters(number, "h1 h2 h3"));
     scene.add_tenant_network(1, "acme", "");
@@ -132,7 +132,7 @@ fn as_host(scene: &FabricFixture, number: usize, line: &str) -> RunOutput {
 }
 
 #[test]
-fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
+fn host_writes_only_its_own_keys_and_none_after_its_removal() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(2, "acme", "");
     let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
@@ -174,7 +174,7 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
 }
 
 #[test]
-fn certificates_that_have_expired_are_renewed_by_the_known_key() {
+fn expired_certificates_are_renewed_with_the_known_key() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.await_healthy_with_voters(2, "h1");
     let read = |number, name| fs::read_to_string(scene.fabric_file_path(number, name)).unwrap();
@@ -197,7 +197,7 @@ fn certificates_that_have_expired_are_renewed_by_the_known_key() {
 }
 
 #[test]
-fn a_wrong_clock_is_named_and_its_backup_is_not_the_latest() {
+fn status_reports_a_wrong_clock_and_ignores_a_future_dated_backup() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.await_healthy_with_voters(2, "h1");
     for offset in ["+400d", "-400d"] {

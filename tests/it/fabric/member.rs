@@ -33,7 +33,7 @@ fn resolves(guest: &TenantContainer, name: &str, address: &str) {
 }
 
 #[test]
-fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
+fn attached_hosts_reach_all_containers_and_local_containers_find_them() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
     let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];

@@ -25,7 +25,7 @@ fn await_output(
 }
 
 #[test]
-fn a_mesh_follows_a_renumbered_host_and_goes_with_it() {
+fn mesh_follows_a_host_that_is_renumbered_or_removed() {
     if !needs("vxlan") {
         return;
     }

@@ -29,7 +29,7 @@ fn note(scene: &FabricFixture, guest: &TenantContainer, state: &str) {
 }
 
 #[test]
-fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
+fn host_without_the_store_reaches_no_new_tenant_and_loses_moved_addresses() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "alpha", "--layer2");
     scene.add_tenant_network(1, "again", "--layer2");

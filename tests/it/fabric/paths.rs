@@ -21,7 +21,7 @@ fn tells(scene: &FabricFixture, number: usize, pieces: &[&str]) {
 }
 
 #[test]
-fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
+fn path_mtu_is_detected_without_icmp_too_big_messages() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     // A veth takes 4 bytes more than its MTU.
     scene.wan.router_sh(
@@ -106,7 +106,7 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
 }
 
 #[test]
-fn status_names_what_is_blocked_and_what_helps() {
+fn status_names_the_blocked_port_and_the_remedy() {
     let scene = FabricFixture::with_joined_hosts(2, 1, "");
     let token = scene.create_join_token("");
     until_within(FAILOVER_TIMEOUT, "the agent is not seen", || {

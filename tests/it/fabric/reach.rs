@@ -36,7 +36,7 @@ fn address_of(from: &TenantContainer, name: &str) -> String {
 }
 
 #[test]
-fn three_tenants_with_one_subnet_on_three_hosts() {
+fn three_tenants_share_a_subnet_on_three_hosts_and_stay_isolated() {
     let scene = FabricFixture::new(3);
     // The agents may be started before the commands, or after all of them.
     scene.start_agent(2);
@@ -79,7 +79,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
 }
 
 #[test]
-fn the_same_in_etcd_over_ipv6_at_another_port() {
+fn tenants_work_with_etcd_over_ipv6_on_a_custom_port() {
     let scene = FabricFixture::new(4);
     let url = "http://[fd00:4::2]:2379";
     let mut etcd = scene.spawn_etcd(4, url);
@@ -110,7 +110,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
 }
 
 #[test]
-fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
+fn router_exists_only_on_hosts_with_containers_and_peers_follow_a_move() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     scene.add_tenant_network(1, "acme", "");
     let (stays, moves) = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
@@ -151,7 +151,7 @@ fn send(from: &Namespaces, source: &str, to: &str, text: &str) {
 }
 
 #[test]
-fn only_hosts_of_the_fabric_get_packets_in() {
+fn tunnels_accept_packets_only_from_fabric_hosts() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     for tenant in ["acme", "emca"] {
         scene.add_tenant_network(1, tenant, "");

@@ -78,7 +78,7 @@ pub fn change_host_address(scene: &FabricFixture, number: usize, last: u8) {
 }
 
 #[test]
-fn a_new_address_is_followed_also_that_of_the_only_voter() {
+fn fabric_follows_a_changed_host_address_even_of_the_only_voter() {
     let (scene, all) = two_hosts();
     for (number, last) in [(2, 20), (1, 10)] {
         change_host_address(&scene, number, last);
@@ -97,7 +97,7 @@ fn a_new_address_is_followed_also_that_of_the_only_voter() {
 }
 
 #[test]
-fn no_command_opens_the_fabric_to_strangers() {
+fn no_command_opens_the_fabric_to_outside_hosts() {
     let (scene, all) = two_hosts();
     let other = scene.netpipe(2, "check --repair --kv http://127.0.0.1:9");
     other.status(3).stderr_has("this host is in a fabric");

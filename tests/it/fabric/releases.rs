@@ -9,7 +9,7 @@ use crate::support::poll::until_within;
 const OUTDATED: &str = "host `h2` runs a release of netpipe before 0.6.0";
 
 #[test]
-fn an_outdated_host_stops_shared_changes_joins_and_upgrades() {
+fn outdated_host_blocks_shared_changes_joins_and_upgrades() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     scene.add_tenant_network(1, "acme", "");
     let _guest = scene.start_container(1, "acme", 5);

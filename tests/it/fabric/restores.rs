@@ -264,7 +264,7 @@ fn new_urls_overrule_the_settings_once_the_former_etcd_is_down() {
 }
 
 #[test]
-fn a_restore_enters_another_etcd_only_if_the_command_names_it() {
+fn restore_uses_another_etcd_only_with_an_explicit_kv_option() {
     let scene = FabricFixture::new(STORE_HOST);
     let etcd = Open.start_etcd(&scene);
     create_fabric(&scene, &Open.prepare_options(&scene), 1);
@@ -322,7 +322,7 @@ fn a_new_machine_takes_the_address_of_a_lost_host_that_the_etcd_still_lists() {
 }
 
 #[test]
-fn a_container_on_a_new_machine_gets_the_address_of_its_lost_namesake() {
+fn container_on_a_restored_machine_gets_its_old_address_by_name() {
     let mut scene = FabricFixture::new(1);
     let request_address = |scene: &FabricFixture, pool: &str, name: &str| {
         let (_agent, socket) = start_plugin_agent(scene.host(1));
@@ -348,7 +348,7 @@ fn a_container_on_a_new_machine_gets_the_address_of_its_lost_namesake() {
 }
 
 #[test]
-fn a_removed_host_that_the_restore_reinstates_is_named_and_can_be_shut_out() {
+fn removed_host_reinstated_by_a_restore_is_reported_and_can_be_locked_out() {
     let scene = FabricFixture::new(STORE_HOST);
     let (old, new, last) = (Password("old"), Password("new"), Password("last"));
     let etcd = old.start_etcd(&scene);
@@ -500,7 +500,7 @@ fn a_repeated_init_gives_the_fabric_new_credentials() {
 }
 
 #[test]
-fn a_host_that_returns_to_an_etcd_by_a_fabric_gets_nothing_deleted_back() {
+fn returning_to_etcd_through_a_fabric_revives_no_deleted_records() {
     let scene = FabricFixture::new(STORE_HOST);
     let mut etcd = Open.start_etcd(&scene);
     let root = scene.host(1).directory().display();

@@ -78,7 +78,7 @@ fn knows_of_its_removal(scene: &FabricFixture, number: usize) {
 }
 
 #[test]
-fn a_running_host_is_shut_out_by_force() {
+fn forced_removal_locks_out_a_running_host() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(2, "acme", "");
     let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
@@ -445,7 +445,7 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
 }
 
 #[test]
-fn a_manager_that_is_removed_without_force_is_out_too() {
+fn manager_removed_without_force_is_locked_out_too() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     scene.await_healthy_with_voters(1, "h1 h2 h3");
     let root = access(&scene, 1, &scene.fabric_file_path(3, ""), "manager.crt");

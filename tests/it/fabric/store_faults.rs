@@ -31,7 +31,7 @@ fn damage(scene: &FabricFixture, number: usize, file: &str) {
 }
 
 #[test]
-fn a_stopped_agent_a_firewall_and_a_managers_clock_need_no_restore() {
+fn status_advises_no_restore_for_a_stopped_agent_firewall_or_wrong_clock() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.await_healthy_with_voters(2, "h1");
     scene.wan.router_sh(
@@ -62,7 +62,7 @@ fn a_stopped_agent_a_firewall_and_a_managers_clock_need_no_restore() {
 }
 
 #[test]
-fn all_is_well_right_after_the_restore_of_a_damaged_log() {
+fn status_passes_right_after_restoring_from_a_damaged_log() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
     // The day's first backup is older than the join, and a restore waits only for the hosts in its backup.
@@ -80,7 +80,7 @@ fn all_is_well_right_after_the_restore_of_a_damaged_log() {
 }
 
 #[test]
-fn all_is_well_right_after_the_recovery_from_two_damaged_databases() {
+fn status_passes_right_after_recovering_from_two_damaged_databases() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     (1..=3).for_each(|number| scene.await_healthy_with_voters(number, "h1 h2 h3"));
     (2..=3).for_each(|number| damage(&scene, number, "state"));

@@ -222,7 +222,7 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
 }
 
 #[test]
-fn a_failed_probe_or_a_kill_changes_nothing_or_everything() {
+fn transport_switch_is_atomic_despite_a_failed_probe_or_a_kill() {
     if !needs("wireguard") || !needs("gre") || !needs("nftables") {
         return;
     }

@@ -49,14 +49,14 @@ fn gain_tenant_on(bridge: &str) {
 }
 
 #[test]
-fn containers_keep_to_their_hosts_router_on_open_vswitch() {
+fn containers_use_their_own_hosts_router_on_open_vswitch() {
     if needs("nftables") {
         gain_tenant_on("ovs0");
     }
 }
 
 #[test]
-fn containers_keep_to_their_hosts_router_on_a_linux_bridge() {
+fn containers_use_their_own_hosts_router_on_a_linux_bridge() {
     if needs("nftables") && needs("vlan_filtering") {
         gain_tenant_on("br0");
     }

@@ -33,7 +33,7 @@ fn waits_for(scene: &FabricFixture, number: usize, address: &str) {
 }
 
 #[test]
-fn a_fabric_in_a_vpn_stays_in_it() {
+fn fabric_traffic_never_leaves_its_vpn_underlay() {
     let scene = FabricFixture::new(2);
     let other = scene.host(2).namespaces().netns_path();
     scene.host(1).sh(&format!("ip link add vpn0 type veth peer name vpn0 netns {other}"));
@@ -79,7 +79,7 @@ fn a_fabric_in_a_vpn_stays_in_it() {
 }
 
 #[test]
-fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
+fn ipv6_works_over_an_underlay_with_mtu_1280() {
     let scene = FabricFixture::new(2);
     scene.host(2).sh("ip link set up0 mtu 1280");
     scene.wan.router_sh("ip link set to2 mtu 1280");
@@ -99,7 +99,7 @@ fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
 }
 
 #[test]
-fn ipv6_is_refused_where_the_tunnel_cannot_split_packets() {
+fn ipv6_is_refused_where_the_tunnel_cannot_fragment() {
     let scene = FabricFixture::with_joined_hosts(1, 1, "--advertise fd00:1::2 --mtu 1280");
     let refused = scene.netpipe(1, "network add shop --tenant acme --ipv6");
     refused.status(2).stderr_has("the fabric leaves containers 1210");

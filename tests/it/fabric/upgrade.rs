@@ -179,7 +179,7 @@ fn change_settings(scene: &FabricFixture, number: usize) {
 }
 
 #[test]
-fn no_request_is_lost_on_the_way_there_and_back() {
+fn no_request_is_lost_during_upgrade_and_rollback() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
     let old = old.as_deref().unwrap_or(checkout::netpipe_binary());
     let (scene, hosts) = (FabricFixture::new(3), [1, 2, 3]);
@@ -236,7 +236,7 @@ fn no_request_is_lost_on_the_way_there_and_back() {
 
 /// The program is replaced, and its commands run before the agent is started again.
 #[test]
-fn new_commands_beside_the_old_agent_cut_nobody_off() {
+fn new_commands_beside_the_old_agent_break_no_connectivity() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
     let scene = FabricFixture::new(2);
     scene.set_netpipe_binary(1, old.as_deref().unwrap_or(checkout::netpipe_binary()));
@@ -269,7 +269,7 @@ fn rules(scene: &FabricFixture, number: usize, options: &str) -> String {
 }
 
 #[test]
-fn no_table_is_rewritten_and_a_repair_writes_the_same() {
+fn upgrade_rewrites_no_nft_table_and_a_repair_writes_identical_ones() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
     let scene = FabricFixture::new(2);
     let old = old.as_deref().unwrap_or(checkout::netpipe_binary());

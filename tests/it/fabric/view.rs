@@ -141,7 +141,7 @@ fn faults(scene: &FabricFixture) {
 }
 
 #[test]
-fn every_host_is_in_the_picture() {
+fn lists_and_diagnostics_cover_every_host() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     // The second and third voters are still joining.
     let first = scene.netpipe(3, "fabric status");

@@ -94,7 +94,7 @@ fn no_tenant_gets_a_vlan_that_a_container_of_another_host_is_in() {
 }
 
 #[test]
-fn one_command_makes_a_vlan_whose_carrier_changes_in_place() {
+fn one_command_creates_a_vlan_whose_carrier_changes_in_place() {
     let scene = start_two_hosts();
     for (tenant, vlan) in [("acme", "10"), ("emca", "auto")] {
         scene
@@ -195,7 +195,7 @@ fn a_deleted_tenant_leaves_no_bridge_on_other_hosts() {
 }
 
 #[test]
-fn bridge_add_cuts_nobody_off_also_in_a_network_of_the_last_release() {
+fn bridge_add_keeps_connectivity_also_in_a_last_release_network() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
@@ -228,7 +228,7 @@ fn store_as_last_release(scene: &FabricFixture, name: &str) {
 }
 
 #[test]
-fn the_last_releases_vlan_on_bridges_of_the_user_stays_with_the_trunk() {
+fn last_releases_vlan_on_user_bridges_stays_carried_by_the_trunk() {
     let scene = start_two_hosts();
     if has_feature("vlan_filtering") {
         for number in [1, 2] {

@@ -15,7 +15,7 @@ fn await_output(scene: &FabricFixture, line: &str, text: &str) {
 }
 
 #[test]
-fn they_follow_a_vlan_across_hosts() {
+fn trace_graph_and_status_follow_a_vlan_across_hosts() {
     if !needs("nftables") {
         return;
     }

@@ -66,7 +66,7 @@ fn a_voter_from_an_old_disk_catches_up_and_a_frozen_one_is_replaced() {
 }
 
 #[test]
-fn voters_that_were_given_up_make_no_second_store() {
+fn abandoned_voters_do_not_form_a_second_store() {
     let scene = three_voters();
     scene.kill_host_processes(2);
     scene.kill_host_processes(3);
@@ -94,7 +94,7 @@ fn voters_that_were_given_up_make_no_second_store() {
 }
 
 #[test]
-fn a_fabric_whose_voters_all_have_new_addresses_has_a_way_back() {
+fn fabric_recovers_after_all_voters_change_their_addresses() {
     let scene = three_voters();
     let all = [scene.start_container(1, "acme", 5), scene.start_container(3, "acme", 6)];
     (1..=3).for_each(|number| scene.kill_host_processes(number));

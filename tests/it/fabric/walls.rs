@@ -101,7 +101,7 @@ fn forged(segment: u8, to: [u8; 6], text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
+fn tenants_and_outside_hosts_reach_no_host_service_or_tunnel() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     let all = only_published_ports(&scene);
     let traced = scene.run_until_store_responds(2, "trace netns:acme-6 192.0.1.2 81").status(1);
@@ -174,7 +174,7 @@ fn tenants_reach_no_service_over_wireguard() {
 
 /// h3 is a virtual machine on the LAN bridge of h1, and h2 has a second card.
 #[test]
-fn a_virtual_machine_and_a_second_card_stay_in_the_fabric() {
+fn fabric_keeps_working_with_a_bridged_vm_and_a_second_nic() {
     if !needs("br_netfilter") || !needs("nftables") {
         return;
     }

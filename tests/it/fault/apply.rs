@@ -25,7 +25,7 @@ fn prune(host: &Host) {
 const APPLY: &str = "apply -f /run/t.yaml";
 
 #[test]
-fn several_links_in_one_go() {
+fn apply_of_links_in_one_batch_survives_faults() {
     Plan {
         setup: |host| {
             scene(
@@ -48,7 +48,7 @@ fn several_links_in_one_go() {
 }
 
 #[test]
-fn several_links_one_by_one() {
+fn apply_of_links_one_by_one_survives_faults() {
     Plan {
         setup: |host| {
             scene(
@@ -68,7 +68,7 @@ fn several_links_one_by_one() {
 }
 
 #[test]
-fn links_that_change() {
+fn apply_of_changed_links_survives_faults() {
     Plan {
         setup: |host| {
             scene(
@@ -100,7 +100,7 @@ fn links_that_change() {
 }
 
 #[test]
-fn a_bridge_of_a_topology() {
+fn apply_of_a_bridge_survives_faults() {
     Plan {
         setup: |host| scene(host, "bridges:\n  br0: {address: 10.0.0.1/24, mtu: 1400}\n"),
         command: APPLY,
@@ -114,7 +114,7 @@ fn a_bridge_of_a_topology() {
 }
 
 #[test]
-fn what_left_the_file_goes_whatever_kills_it() {
+fn killed_prune_is_completed_by_the_next_one() {
     let host = Host::new();
     scene(
         &host,

@@ -26,7 +26,7 @@ fn down(host: &Host) {
 }
 
 #[test]
-fn a_service_comes_up() {
+fn compose_up_survives_faults() {
     Plan {
         setup: |_| {},
         command: UP,
@@ -41,7 +41,7 @@ fn a_service_comes_up() {
 }
 
 #[test]
-fn a_service_with_a_tunnel_comes_up() {
+fn compose_up_with_a_tunnel_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -60,7 +60,7 @@ fn a_service_with_a_tunnel_comes_up() {
 }
 
 #[test]
-fn a_service_that_is_up_asks_for_other_addresses() {
+fn compose_up_with_changed_addresses_survives_faults() {
     Plan {
         setup: up,
         command: "compose --project-name=lamp up --bridge=br-lamp --bridge-address=10.50.0.1/24 \
@@ -79,7 +79,7 @@ fn a_service_that_is_up_asks_for_other_addresses() {
 }
 
 #[test]
-fn a_service_goes_down() {
+fn compose_down_survives_faults() {
     Plan {
         setup: up,
         command: DOWN,
@@ -95,7 +95,7 @@ fn a_service_goes_down() {
 
 /// An address that an attachment uses is left to that attachment.
 #[test]
-fn a_service_goes_down_whose_address_is_used() {
+fn compose_down_with_an_address_in_use_survives_faults() {
     Plan {
         setup: |host| {
             host.add_container("blue");
@@ -118,7 +118,7 @@ fn a_service_goes_down_whose_address_is_used() {
 }
 
 #[test]
-fn an_address_that_is_set_aside_is_used() {
+fn attach_with_a_reserved_address_survives_faults() {
     Plan {
         setup: |host| {
             host.add_container("blue");
@@ -136,7 +136,7 @@ fn an_address_that_is_set_aside_is_used() {
 
 /// A detach returns a reserved address to its reservation, and does not free it.
 #[test]
-fn an_address_that_is_set_aside_is_given_back() {
+fn detach_from_a_reserved_address_survives_faults() {
     Plan {
         setup: |host| {
             host.add_container("blue");
@@ -154,7 +154,7 @@ fn an_address_that_is_set_aside_is_given_back() {
 }
 
 #[test]
-fn a_service_hands_on_what_another_one_uses() {
+fn compose_down_with_shared_objects_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -196,7 +196,7 @@ fn edit_survives_every_fault(command: &'static str) {
 }
 
 #[test]
-fn an_edit_changes_objects_in_place_and_adds_a_tunnel() {
+fn edit_in_place_with_a_new_tunnel_survives_faults() {
     if needs("vxlan") {
         edit_survives_every_fault(
             "compose --project-name=lamp up --bridge=br-lamp --bridge-address=10.51.0.1/24 --network=lamp \
@@ -206,7 +206,7 @@ fn an_edit_changes_objects_in_place_and_adds_a_tunnel() {
 }
 
 #[test]
-fn an_edit_replaces_objects() {
+fn edit_that_replaces_objects_survives_faults() {
     edit_survives_every_fault(
         "compose --project-name=lamp up --bridge=br-new --network=new --subnet=10.50.0.0/24 --address=auto net",
     );

@@ -25,7 +25,7 @@ fn detach(host: &Host) {
 }
 
 #[test]
-fn attach_with_a_lease() {
+fn attach_with_dhcp_survives_faults() {
     Plan {
         setup: served,
         command: "attach netns:blue br0 dhcp",
@@ -41,7 +41,7 @@ fn attach_with_a_lease() {
 }
 
 #[test]
-fn an_attachment_extended_by_a_lease() {
+fn adding_dhcp_to_an_attachment_survives_faults() {
     Plan {
         setup: |host| {
             served(host);
@@ -61,7 +61,7 @@ fn an_attachment_extended_by_a_lease() {
 }
 
 #[test]
-fn detach_of_a_lease() {
+fn detach_with_a_lease_survives_faults() {
     Plan {
         setup: |host| {
             served(host);

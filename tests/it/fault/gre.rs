@@ -11,7 +11,7 @@ fn underlay(host: &Host) {
 }
 
 #[test]
-fn a_tunnel_with_routes() {
+fn gre_tunnel_add_with_routes_survives_faults() {
     if !needs("gre") {
         return;
     }
@@ -32,7 +32,7 @@ fn a_tunnel_with_routes() {
 }
 
 #[test]
-fn a_port_in_a_vlan() {
+fn gretap_add_in_a_vlan_survives_faults() {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }
@@ -56,7 +56,7 @@ fn a_port_in_a_vlan() {
 }
 
 #[test]
-fn a_mesh_with_a_trunk() {
+fn gretap_mesh_add_with_a_trunk_survives_faults() {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }

@@ -43,7 +43,7 @@ fn a_record_that_lost_its_addresses_reserves_them_again() {
 }
 
 #[test]
-fn whoever_meets_a_detach_that_was_killed_finishes_it() {
+fn next_command_finishes_a_killed_detach() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
@@ -93,7 +93,7 @@ fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
 }
 
 #[test]
-fn an_interrupted_repair_lists_what_stays_repaired() {
+fn interrupted_repair_lists_the_completed_repairs() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let red = host.add_container("red");
@@ -125,7 +125,7 @@ fn an_interrupted_repair_lists_what_stays_repaired() {
 }
 
 #[test]
-fn an_interrupted_gc_lists_what_stays_removed() {
+fn interrupted_gc_lists_the_completed_removals() {
     let host = Host::new();
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
         let container = host.add_container(name);
@@ -210,17 +210,17 @@ fn replacements_are_killed(newest: &str) {
 }
 
 #[test]
-fn a_replacement_after_killed_ones_leaves_nothing_of_them() {
+fn replacement_cleans_up_after_killed_replacements() {
     replacements_are_killed("attach netns:blue br2 10.2.0.5/24@10.2.0.1 -i eth1 --exact");
 }
 
 #[test]
-fn a_replacement_after_killed_ones_may_take_over_what_they_reserved() {
+fn replacement_may_reuse_addresses_reserved_by_killed_replacements() {
     replacements_are_killed("attach netns:blue br1 10.1.0.5/24 -i eth1 --host-ifname b0 --exact");
 }
 
 #[test]
-fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
+fn target_replaced_during_the_lock_wait_is_looked_up_again() {
     let host = Host::new();
     let old = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);

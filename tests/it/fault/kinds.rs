@@ -13,7 +13,7 @@ fn detach(host: &Host) {
 }
 
 #[test]
-fn attach_to_a_nic() {
+fn attach_to_a_nic_survives_faults() {
     if !needs("macvlan") {
         return;
     }
@@ -31,7 +31,7 @@ fn attach_to_a_nic() {
 }
 
 #[test]
-fn detach_from_a_nic() {
+fn detach_from_a_nic_survives_faults() {
     if !needs("macvlan") {
         return;
     }
@@ -58,7 +58,7 @@ fn container_and_switch(host: &Host) {
 }
 
 #[test]
-fn attach_to_a_missing_bridge_of_open_vswitch() {
+fn attach_to_a_missing_ovs_bridge_survives_faults() {
     Plan {
         setup: container_and_switch,
         command: "attach netns:blue ovs0 10.0.0.5/24 fd00::5/64 --vlan 10",
@@ -74,7 +74,7 @@ fn attach_to_a_missing_bridge_of_open_vswitch() {
 }
 
 #[test]
-fn detach_from_a_bridge_of_open_vswitch() {
+fn detach_from_an_ovs_bridge_survives_faults() {
     Plan {
         setup: |host| {
             container_and_switch(host);
@@ -93,7 +93,7 @@ fn detach_from_a_bridge_of_open_vswitch() {
 }
 
 #[test]
-fn a_bridge_of_open_vswitch_is_made_by_hand() {
+fn ovs_bridge_add_survives_faults() {
     Plan {
         setup: |host| {
             host.start_ovs();
@@ -112,7 +112,7 @@ fn a_bridge_of_open_vswitch_is_made_by_hand() {
 }
 
 #[test]
-fn a_port_of_open_vswitch_is_repaired() {
+fn ovs_port_repair_survives_faults() {
     Plan {
         setup: |host| {
             container_and_switch(host);
@@ -133,7 +133,7 @@ fn a_port_of_open_vswitch_is_repaired() {
 }
 
 #[test]
-fn a_tunnel_of_open_vswitch_is_made() {
+fn ovs_tunnel_add_survives_faults() {
     Plan {
         setup: |host| {
             host.start_ovs();
@@ -168,7 +168,7 @@ fn wire(host: &Host) {
 }
 
 #[test]
-fn attach_by_a_wire() {
+fn veth_pair_attach_survives_faults() {
     Plan {
         setup: two_containers,
         command: WIRE,
@@ -184,7 +184,7 @@ fn attach_by_a_wire() {
 }
 
 #[test]
-fn detach_a_wire() {
+fn veth_pair_detach_survives_faults() {
     for command in ["detach netns:blue", "detach netns:red --all"] {
         Plan {
             setup: |host| {
@@ -208,7 +208,7 @@ fn cut(host: &Host) {
 }
 
 #[test]
-fn repair_of_a_wire() {
+fn veth_pair_repair_survives_faults() {
     Plan {
         setup: |host| {
             two_containers(host);
@@ -238,7 +238,7 @@ const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64 --mtu 140
     --mac 02:00:00:00:00:71";
 
 #[test]
-fn attach_a_nic_itself() {
+fn moving_a_nic_into_a_container_survives_faults() {
     Plan {
         setup: container_and_furnished_nic,
         command: MOVE,
@@ -253,7 +253,7 @@ fn attach_a_nic_itself() {
 }
 
 #[test]
-fn detach_a_nic_itself() {
+fn moving_a_nic_back_to_the_host_survives_faults() {
     Plan {
         setup: |host| {
             container_and_furnished_nic(host);

@@ -11,7 +11,7 @@ fn lan(host: &Host) {
 }
 
 #[test]
-fn port_that_gives_its_addresses() {
+fn port_add_with_take_address_survives_faults() {
     Plan {
         setup: lan,
         command: ADD,
@@ -29,7 +29,7 @@ fn port_that_gives_its_addresses() {
 }
 
 #[test]
-fn port_that_gets_its_addresses_back() {
+fn port_del_that_restores_addresses_survives_faults() {
     Plan {
         setup: |host| {
             lan(host);
@@ -48,7 +48,7 @@ fn port_that_gets_its_addresses_back() {
 }
 
 #[test]
-fn port_without_addresses() {
+fn port_add_without_addresses_survives_faults() {
     Plan {
         setup: |host| {
             host.sh("ip link add nic0 type veth peer name nic1");
@@ -74,7 +74,7 @@ fn lan_with_docker(host: &Host) {
 }
 
 #[test]
-fn direct_route_added() {
+fn direct_route_add_survives_faults() {
     Plan {
         setup: lan_with_docker,
         command: ROUTE,
@@ -91,7 +91,7 @@ fn direct_route_added() {
 }
 
 #[test]
-fn direct_route_removed() {
+fn direct_route_del_survives_faults() {
     Plan {
         setup: |host| {
             lan_with_docker(host);

@@ -81,7 +81,7 @@ both!(attach_with_a_shim, detach_with_a_shim:
     "attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim", "macvlan", 18, 2);
 
 #[test]
-fn extend_with_a_shim() {
+fn adding_an_address_with_a_shim_survives_faults() {
     if !needs("macvlan") {
         return;
     }
@@ -114,7 +114,7 @@ fn damage(host: &Host) {
 }
 
 #[test]
-fn repair_of_a_shim_and_a_mode() {
+fn repair_of_a_shim_and_a_macvlan_mode_survives_faults() {
     if !needs("macvlan") {
         return;
     }

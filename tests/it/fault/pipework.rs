@@ -4,7 +4,7 @@ use super::{Collected, Failed, Plan};
 use crate::support::fixtures;
 
 #[test]
-fn a_line_with_a_gateway_that_is_in_no_subnet() {
+fn pipework_with_an_off_subnet_gateway_survives_faults() {
     Plan {
         setup: |host| {
             fixtures::add_default_uplink(&host.add_container("blue"));

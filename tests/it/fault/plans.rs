@@ -25,7 +25,7 @@ fn attach_everything(host: &Host) {
 }
 
 #[test]
-fn attach_with_everything_to_a_missing_bridge() {
+fn attach_with_all_options_to_a_missing_bridge_survives_faults() {
     Plan {
         setup: container_with_uplink,
         command: EVERYTHING,
@@ -41,7 +41,7 @@ fn attach_with_everything_to_a_missing_bridge() {
 }
 
 #[test]
-fn attach_with_a_table_of_its_own() {
+fn attach_with_its_own_routing_table_survives_faults() {
     Plan {
         setup: container,
         command: "attach netns:blue br0 10.0.0.5/24 --route default,via=10.0.0.1,table=100",
@@ -59,7 +59,7 @@ fn attach_with_a_table_of_its_own() {
 }
 
 #[test]
-fn attach_to_a_bridge_that_is_there() {
+fn attach_to_an_existing_bridge_survives_faults() {
     Plan {
         setup: |host| {
             container(host);
@@ -76,7 +76,7 @@ fn attach_to_a_bridge_that_is_there() {
 }
 
 #[test]
-fn extend_by_further_addresses() {
+fn adding_addresses_survives_faults() {
     Plan {
         setup: |host| {
             container(host);
@@ -101,7 +101,7 @@ const FIRST: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1 \
     --sysctl net.ipv4.ip_forward=1";
 
 #[test]
-fn replace_by_another_attachment() {
+fn replacing_an_attachment_survives_faults() {
     Plan {
         setup: |host| {
             container_with_uplink(host);
@@ -121,7 +121,7 @@ fn replace_by_another_attachment() {
 }
 
 #[test]
-fn detach_the_only_attachment() {
+fn detach_of_the_only_attachment_survives_faults() {
     Plan {
         setup: |host| {
             container_with_uplink(host);
@@ -145,7 +145,7 @@ fn attach_three(host: &Host) {
 }
 
 #[test]
-fn detach_all_attachments() {
+fn detach_all_survives_faults() {
     Plan {
         setup: |host| {
             container_with_uplink(host);
@@ -170,7 +170,7 @@ fn damage(host: &Host) {
 }
 
 #[test]
-fn repair_in_place() {
+fn repair_in_place_survives_faults() {
     Plan {
         setup: |host| {
             container(host);
@@ -195,7 +195,7 @@ fn move_port(host: &Host) {
 }
 
 #[test]
-fn repair_of_a_port_that_was_moved_to_another_bridge() {
+fn repair_of_a_port_moved_to_another_bridge_survives_faults() {
     Plan {
         setup: |host| {
             container(host);
@@ -220,7 +220,7 @@ fn unplug(host: &Host) {
 }
 
 #[test]
-fn repair_by_making_the_link_anew() {
+fn repair_that_recreates_the_link_survives_faults() {
     Plan {
         setup: |host| {
             container_with_uplink(host);
@@ -238,7 +238,7 @@ fn repair_by_making_the_link_anew() {
 }
 
 #[test]
-fn bridge_with_addresses_and_a_port() {
+fn bridge_add_with_addresses_and_a_port_survives_faults() {
     Plan {
         setup: |host| {
             host.sh("ip link add port0 type veth peer name port1");
@@ -258,7 +258,7 @@ fn bridge_with_addresses_and_a_port() {
 }
 
 #[test]
-fn bridge_removed() {
+fn bridge_del_survives_faults() {
     const ADD: &str = "bridge add lan0 --address 10.0.0.1/24 --port port0";
     Plan {
         setup: |host| {
@@ -281,7 +281,7 @@ const BATCH: &str = "attach netns:blue br0 10.0.0.5/24 fd00::5/64\\n\
     attach netns:red br0 10.0.0.6/24@10.0.0.1 --sysctl net.ipv4.ip_forward=1\\n";
 
 #[test]
-fn batch_of_two() {
+fn batch_of_two_attaches_survives_faults() {
     Plan {
         setup: |host| {
             host.add_container("blue");

@@ -56,7 +56,7 @@ replaced!(a_wire_by_a_nic_with_a_shim: WIRE,
     "attach netns:blue nic0 10.1.0.5/24 -i eth1 --host-shim --exact", 12);
 
 #[test]
-fn a_batch_on_a_nic() {
+fn batch_on_a_nic_survives_faults() {
     if !needs("macvlan") {
         return;
     }

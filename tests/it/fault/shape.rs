@@ -17,7 +17,7 @@ fn shape(host: &Host) {
 }
 
 #[test]
-fn a_shape_is_set() {
+fn setting_a_rate_survives_faults() {
     if !needs("tbf") {
         return;
     }
@@ -35,7 +35,7 @@ fn a_shape_is_set() {
 }
 
 #[test]
-fn a_shape_is_changed() {
+fn changing_a_rate_survives_faults() {
     if !needs("tbf") {
         return;
     }
@@ -55,7 +55,7 @@ fn a_shape_is_changed() {
 }
 
 #[test]
-fn a_shape_is_cleared() {
+fn clearing_a_rate_survives_faults() {
     if !needs("tbf") {
         return;
     }
@@ -75,7 +75,7 @@ fn a_shape_is_cleared() {
 }
 
 #[test]
-fn a_shaped_link_is_made_anew() {
+fn recreating_a_shaped_link_survives_faults() {
     if !needs("tbf") {
         return;
     }
@@ -99,7 +99,7 @@ fn a_shaped_link_is_made_anew() {
 }
 
 #[test]
-fn a_shaped_attachment_is_detached() {
+fn detach_of_a_shaped_link_survives_faults() {
     if !needs("tbf") {
         return;
     }

@@ -28,7 +28,7 @@ fn has_no_router(host: &Host) {
 }
 
 #[test]
-fn a_tenant_is_added() {
+fn adding_a_tenant_survives_faults() {
     Plan {
         setup: with_lan,
         command: ADD,
@@ -57,7 +57,7 @@ fn gc_after_a_killed_command_claims_no_removal_of_another_router() {
 }
 
 #[test]
-fn a_tenant_is_removed() {
+fn removing_a_tenant_survives_faults() {
     Plan {
         setup: |host| {
             with_lan(host);
@@ -77,7 +77,7 @@ fn a_tenant_is_removed() {
 }
 
 #[test]
-fn a_network_with_nat_is_added() {
+fn adding_a_nat_network_survives_faults() {
     Plan {
         setup: with_lan,
         command: NAT,
@@ -91,7 +91,7 @@ fn a_network_with_nat_is_added() {
 }
 
 #[test]
-fn a_network_with_nat_is_removed() {
+fn removing_a_nat_network_survives_faults() {
     Plan {
         setup: |host| {
             with_lan(host);
@@ -113,7 +113,7 @@ fn with_container(host: &Host) {
 }
 
 #[test]
-fn a_routed_container_with_a_port_is_attached() {
+fn routed_attach_with_a_published_port_survives_faults() {
     Plan {
         setup: with_container,
         command: ATTACH,
@@ -127,7 +127,7 @@ fn a_routed_container_with_a_port_is_attached() {
 }
 
 #[test]
-fn a_routed_container_with_a_port_is_detached() {
+fn routed_detach_with_a_published_port_survives_faults() {
     Plan {
         setup: |host| {
             with_container(host);

@@ -16,7 +16,7 @@ fn del(host: &Host) {
 }
 
 #[test]
-fn a_tunnel_and_its_bridge() {
+fn tunnel_add_with_a_new_bridge_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -34,7 +34,7 @@ fn a_tunnel_and_its_bridge() {
 }
 
 #[test]
-fn a_tunnel_in_a_bridge_whose_mtu_was_set() {
+fn tunnel_add_to_a_bridge_with_an_explicit_mtu_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -55,7 +55,7 @@ fn a_tunnel_in_a_bridge_whose_mtu_was_set() {
 }
 
 #[test]
-fn a_tunnel_with_addresses() {
+fn tunnel_add_with_addresses_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -73,7 +73,7 @@ fn a_tunnel_with_addresses() {
 }
 
 #[test]
-fn a_tunnel_removed() {
+fn tunnel_del_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -98,7 +98,7 @@ fn a_tunnel_removed() {
 }
 
 #[test]
-fn a_tunnel_removed_with_its_bridge() {
+fn tunnel_del_with_its_bridge_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -121,7 +121,7 @@ fn a_tunnel_removed_with_its_bridge() {
 }
 
 #[test]
-fn a_peer_added() {
+fn peer_add_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -143,7 +143,7 @@ fn a_peer_added() {
 }
 
 #[test]
-fn a_peer_removed() {
+fn peer_del_survives_faults() {
     if !needs("vxlan") {
         return;
     }
@@ -167,7 +167,7 @@ fn a_peer_removed() {
 }
 
 #[test]
-fn a_tunnel_repaired() {
+fn tunnel_repair_survives_faults() {
     if !needs("vxlan") {
         return;
     }

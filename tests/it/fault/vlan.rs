@@ -84,7 +84,7 @@ fn detach(host: &Host) {
 }
 
 #[test]
-fn attach_with_a_vlan_to_a_missing_bridge() {
+fn vlan_attach_to_a_missing_bridge_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -108,7 +108,7 @@ fn foreign(host: &Host) {
 const FOREIGN: &str = "attach netns:blue br9 none --trunk 10,native=5 --vlan-filtering";
 
 #[test]
-fn attach_with_vlans_to_a_bridge_of_somebody_elses() {
+fn vlan_attach_to_a_foreign_bridge_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -124,7 +124,7 @@ fn attach_with_vlans_to_a_bridge_of_somebody_elses() {
 }
 
 #[test]
-fn detach_from_a_bridge_of_somebody_elses() {
+fn detach_from_a_foreign_bridge_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -145,7 +145,7 @@ fn detach_from_a_bridge_of_somebody_elses() {
 }
 
 #[test]
-fn bridge_that_tells_vlans_apart() {
+fn bridge_add_with_vlan_filtering_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -173,7 +173,7 @@ fn bridge_that_tells_vlans_apart() {
 }
 
 #[test]
-fn repair_of_vlans() {
+fn vlan_repair_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }

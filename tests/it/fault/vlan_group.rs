@@ -86,7 +86,7 @@ fn on_bridge(host: &Host) {
 }
 
 #[test]
-fn another_vlan_of_a_bridge() {
+fn changing_the_vlan_on_a_bridge_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -109,7 +109,7 @@ fn another_vlan_of_a_bridge() {
 const FOREIGN: &str = "attach netns:blue br9 none -i eth1 --vlan 10 --vlan-filtering";
 
 #[test]
-fn from_a_bridge_of_somebody_elses_to_a_nic() {
+fn moving_from_a_foreign_bridge_to_a_nic_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -136,7 +136,7 @@ fn from_a_bridge_of_somebody_elses_to_a_nic() {
 const ON_NIC: &str = "attach netns:blue nic0 10.0.0.5/24 -i eth1 --vlan 10 --host-shim";
 
 #[test]
-fn another_vlan_of_a_nic() {
+fn changing_the_vlan_on_a_nic_survives_faults() {
     if !needs("vlan") {
         return;
     }
@@ -170,7 +170,7 @@ fn detach_all(host: &Host) {
 }
 
 #[test]
-fn a_batch_on_one_bridge() {
+fn vlan_batch_on_one_bridge_survives_faults() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -193,7 +193,7 @@ fn a_batch_on_one_bridge() {
 }
 
 #[test]
-fn a_batch_on_one_nic() {
+fn vlan_batch_on_one_nic_survives_faults() {
     if !needs("vlan") {
         return;
     }

@@ -141,7 +141,7 @@ fn each_party_reaches_exactly_what_the_table_allows() {
 
 /// A misspelt name would be a cell that is never tried.
 #[test]
-fn the_table_names_only_parties_of_the_scene() {
+fn reach_table_names_only_existing_parties() {
     let table = read_table();
     let machines = ["h1", "h2", "h3", "printer", "neighbour", "internet"];
     let senders = BTreeSet::from_iter(groups::GROUPS.iter().map(|it| it.name).chain(machines));

@@ -61,7 +61,7 @@ fn parse_row(words: &'static str, aliases: &BTreeMap<&str, Row>) -> Row {
 }
 
 #[test]
-fn marks_apply_through_aliases() {
+fn reach_table_parser_applies_marks_through_aliases() {
     let table = ReachTable::parse("# a: b\nout = b c:port? d?\na: out d\nb: out!");
     let row = |from| ["a", "b", "c:port", "d"].map(|to| table.get(from, to));
     use Reach::{Never, OnlyAfterFlush, Optional, Required};

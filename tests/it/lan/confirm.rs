@@ -38,7 +38,7 @@ fn a_gateway_that_stops_answering_undoes_the_move() {
 }
 
 #[test]
-fn an_interrupt_while_the_gateway_is_waited_for_undoes_the_move() {
+fn sigint_during_the_gateway_wait_undoes_the_move() {
     let (host, _blue) = setup_lan_host_with_bridge();
     drop_on_bridge(&host, "ether type arp");
     let before = host.snapshot();
@@ -53,7 +53,7 @@ fn an_interrupt_while_the_gateway_is_waited_for_undoes_the_move() {
 }
 
 #[test]
-fn what_never_answered_is_not_waited_for() {
+fn confirm_skips_a_gateway_that_was_already_silent() {
     let (host, _blue) = setup_lan_host_with_bridge();
     host.sh("ip route add 10.60.0.0/16 via 192.168.7.77 dev eth0");
     let before = host.snapshot();

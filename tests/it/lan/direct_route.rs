@@ -160,7 +160,7 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
 }
 
 #[test]
-fn the_last_route_puts_forwarding_back_as_it_was() {
+fn deleting_the_last_route_restores_forwarding_sysctls() {
     let host = host();
     host.sh("sysctl -q net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.forwarding=1 \
          net.ipv6.conf.eth0.forwarding=1");
@@ -179,7 +179,7 @@ fn the_last_route_puts_forwarding_back_as_it_was() {
 }
 
 #[test]
-fn an_engine_finds_forwarding_off_and_keeps_it_on() {
+fn global_forwarding_stays_off_until_an_engine_enables_it_then_stays_on() {
     let host = host();
     host.netpipe(ADD).status(0);
     host.netpipe("direct-route add fd02::/64 via fd07::9").status(0);
@@ -215,7 +215,7 @@ fn switches(host: &Host, links: &str) -> String {
 }
 
 #[test]
-fn with_the_global_switch_on_only_the_uplink_and_own_links_change() {
+fn with_ip_forward_on_only_the_uplink_and_own_links_change() {
     let host = host();
     host.netpipe("bridge add br0").status(0);
     host.sh("ip link add dmz type bridge && sysctl -q net.ipv4.ip_forward=1 \
@@ -229,7 +229,7 @@ fn with_the_global_switch_on_only_the_uplink_and_own_links_change() {
 }
 
 #[test]
-fn later_links_of_others_keep_what_their_owner_has_set() {
+fn foreign_links_added_later_keep_their_forwarding_setting() {
     let host = host();
     host.sh("ip link add old type bridge");
     host.netpipe(ADD).status(0);
@@ -252,7 +252,7 @@ fn later_links_of_others_keep_what_their_owner_has_set() {
 }
 
 #[test]
-fn a_router_that_advertised_itself_stays_the_default_route() {
+fn a_default_route_from_a_router_advertisement_is_kept() {
     let host = host();
     host.sh("ip -6 route del default && ip -6 route add default via fd07::1 dev eth0 proto ra && \
          sysctl -q net.ipv6.conf.eth0.accept_ra=1");
@@ -266,7 +266,7 @@ fn a_router_that_advertised_itself_stays_the_default_route() {
 }
 
 #[test]
-fn a_check_finds_what_changed_and_repairs_it() {
+fn check_reports_and_repairs_route_drift() {
     let host = host();
     host.netpipe(ADD).status(0);
     let after = host.snapshot();
@@ -281,7 +281,7 @@ fn a_check_finds_what_changed_and_repairs_it() {
 }
 
 #[test]
-fn what_the_administrator_drops_is_not_forwarded() {
+fn administrators_drop_rules_take_precedence() {
     let (_lan, nodes) = nodes(2, true);
     let (one, other) = (&nodes[0], &nodes[1]);
     let drop = "iptables -A FORWARD -d 10.2.0.0/24 -p icmp -j DROP";
@@ -314,7 +314,7 @@ fn a_route_follows_the_addresses_to_the_bridge() {
 }
 
 #[test]
-fn a_route_of_somebody_elses_is_taken_as_it_is_and_stays() {
+fn an_existing_foreign_route_is_reused_and_survives_del() {
     let host = host();
     host.sh("ip route add 10.2.0.0/24 via 192.168.7.9");
     let before = host.snapshot();
@@ -330,7 +330,7 @@ fn reboot(host: &Host) {
 }
 
 #[test]
-fn a_boot_loses_no_route_whatever_happens_to_its_repair() {
+fn a_route_survives_a_reboot_even_if_its_repair_fails_or_is_killed() {
     let host = host();
     host.netpipe(ADD).status(0);
     for how in ["check --repair", ADD] {
@@ -353,7 +353,7 @@ fn a_boot_loses_no_route_whatever_happens_to_its_repair() {
 }
 
 #[test]
-fn a_route_by_the_bridges_own_subnet_stays_with_the_bridge() {
+fn a_route_via_the_bridges_own_subnet_stays_on_the_bridge() {
     let host = host();
     for command in [
         "bridge add br0 --address 10.1.0.1/24",
@@ -368,7 +368,7 @@ fn a_route_by_the_bridges_own_subnet_stays_with_the_bridge() {
 }
 
 #[test]
-fn a_route_of_somebody_elses_comes_back_with_the_addresses() {
+fn a_foreign_route_returns_to_the_nic_with_its_addresses() {
     let host = host();
     host.sh("ip route add 10.2.0.0/24 via 192.168.7.9");
     host.netpipe("bridge add br0").status(0);
@@ -385,7 +385,7 @@ fn a_route_of_somebody_elses_comes_back_with_the_addresses() {
 }
 
 #[test]
-fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
+fn a_corrupt_route_record_does_not_block_checking_ports() {
     let host = host();
     for command in [ADD, "bridge add br0", "bridge port add br0 eth0 --take-address"] {
         host.netpipe(command).status(0);
@@ -402,7 +402,7 @@ fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
 }
 
 #[test]
-fn a_route_that_is_put_back_was_not_there_already() {
+fn readding_a_lost_route_reports_it_as_created() {
     let host = host();
     host.netpipe(ADD).status(0);
     host.sh("ip route del 10.2.0.0/24");

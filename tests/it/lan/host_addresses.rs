@@ -54,7 +54,7 @@ fn an_address_that_shadows_the_lan_a_gateway_or_a_route_is_refused() {
 }
 
 #[test]
-fn a_subnet_may_be_taken_out_of_a_catch_all_route() {
+fn a_subnet_may_overlap_a_catch_all_route() {
     let host = host_with_routes();
     host.sh(
         "for to in 0.0.0.0/1 128.0.0.0/1 10.0.0.0/8; do ip route add $to via 192.168.7.1; done",
@@ -76,7 +76,7 @@ fn a_subnet_may_be_taken_out_of_a_catch_all_route() {
 }
 
 #[test]
-fn nat_does_not_close_the_way_to_the_vms_of_a_foreign_bridge() {
+fn nat_does_not_cut_off_the_vms_of_a_foreign_bridge() {
     if !needs("nftables") {
         return;
     }

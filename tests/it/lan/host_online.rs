@@ -84,7 +84,7 @@ const FOREIGN_BRIDGE: &str = "ip link add br0 up type bridge && ip link set eth0
 const VLAN_ON_BRIDGE: &str = "ip link add link br0 name br0.20 up type vlan id 20";
 
 #[test]
-fn a_nic_with_the_hosts_address_joins_a_bridge_only_with_it() {
+fn a_nic_with_the_hosts_address_joins_a_bridge_only_with_take_address() {
     let server = Server::new();
     server.go_online("eth0", None);
     server.allows("bridge add br0");
@@ -102,7 +102,7 @@ fn a_nic_with_the_hosts_address_joins_a_bridge_only_with_it() {
 }
 
 #[test]
-fn a_repair_leaves_out_a_port_that_has_got_the_hosts_address() {
+fn repair_skips_a_port_that_now_has_the_hosts_address() {
     for command in ["bridge add br0 --port eth0", "bridge port add br0 eth0"] {
         let server = Server::new();
         server.host.netpipe("bridge add br0").status(0);
@@ -220,7 +220,7 @@ fn open_vswitch_keeps_the_host_online() {
 }
 
 #[test]
-fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
+fn filtering_on_a_foreign_bridge_is_refused_until_the_hosts_vlan_passes() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }
@@ -250,7 +250,7 @@ fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
 }
 
 #[test]
-fn filtering_waits_until_the_hosts_vlan_passes_netpipes_bridge() {
+fn filtering_on_netpipes_bridge_is_refused_until_the_hosts_vlan_passes() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }
@@ -417,7 +417,7 @@ fn a_repair_leaves_filtering_off_until_the_hosts_vlan_passes() {
 }
 
 #[test]
-fn a_vlan_that_stays_on_the_host_returns_with_its_managers_bridge() {
+fn a_host_only_vlan_is_restored_after_its_bridge_is_recreated() {
     if !needs("vlan_filtering") || !needs("vlan") || !needs("vxlan") {
         return;
     }
@@ -452,7 +452,7 @@ fn a_vlan_that_stays_on_the_host_returns_with_its_managers_bridge() {
 }
 
 #[test]
-fn a_vlan_link_that_hears_advertisements_returns_to_its_bridge() {
+fn repair_readds_a_vlan_port_that_has_only_a_slaac_address() {
     if !needs("vlan") {
         return;
     }
@@ -466,7 +466,7 @@ fn a_vlan_link_that_hears_advertisements_returns_to_its_bridge() {
 }
 
 #[test]
-fn a_tunnel_can_go_while_the_cable_is_out() {
+fn a_tunnel_can_be_deleted_while_the_uplink_has_no_carrier() {
     let server = Server::new();
     server.host.sh(FOREIGN_BRIDGE);
     server.go_online("br0", None);

@@ -125,17 +125,17 @@ fn only_the_policy_is_overridden(flavour: &str) {
 }
 
 #[test]
-fn beside_docker_and_ufw_on_nf_tables() {
+fn nat_overrides_only_the_policy_of_docker_and_ufw_on_nf_tables() {
     only_the_policy_is_overridden("nft");
 }
 
 #[test]
-fn beside_docker_and_ufw_on_the_legacy_tables() {
+fn nat_overrides_only_the_policy_of_docker_and_ufw_on_legacy_iptables() {
     only_the_policy_is_overridden("legacy");
 }
 
 #[test]
-fn another_table_wins_until_the_advice_is_followed() {
+fn a_foreign_drop_policy_blocks_traffic_until_the_suggested_fix_is_run() {
     if !needs("iptables") {
         return;
     }

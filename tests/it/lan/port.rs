@@ -36,7 +36,7 @@ const REACHED: [&str; 6] =
     ["192.168.7.1", "203.0.113.1", "192.168.7.9", "fd07::1", "2001:db8::1", "fd07::9"];
 
 #[test]
-fn the_bridge_takes_all_and_gives_all_back() {
+fn take_address_moves_addresses_to_the_bridge_and_del_moves_them_back() {
     let (host, blue) = setup_lan_host_with_bridge();
     for ip in &REACHED {
         host_reaches(&host, ip);
@@ -93,7 +93,7 @@ fn the_bridge_takes_all_and_gives_all_back() {
 }
 
 #[test]
-fn connections_of_the_host_survive_the_move_and_the_way_back() {
+fn host_connections_survive_port_add_and_del() {
     let (host, blue) = setup_lan_host_with_bridge();
     let gateway = host.get_container("gateway");
     let gateway = gateway.namespaces();
@@ -146,7 +146,7 @@ fn no_packet_of_a_running_ping_is_lost() {
 }
 
 #[test]
-fn a_port_without_addresses_is_made_and_taken_out() {
+fn a_port_without_addresses_is_added_and_removed() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1");
@@ -173,7 +173,7 @@ fn a_port_without_addresses_is_made_and_taken_out() {
 }
 
 #[test]
-fn any_bridge_takes_a_port() {
+fn a_port_can_be_added_to_a_foreign_bridge() {
     let host = Host::new();
     host.sh("ip link add lan9 type bridge && ip link add nic0 type veth peer name nic1");
     let (mac, _) = mac_and_mtu(&host, "lan9");
@@ -186,7 +186,7 @@ fn any_bridge_takes_a_port() {
 }
 
 #[test]
-fn what_a_dry_run_shows_is_what_moves() {
+fn dry_run_prints_the_steps_of_the_move_in_order() {
     let (host, _blue) = setup_lan_host_with_bridge();
     let before = host.snapshot();
     let shown = host.netpipe(format!("{ADD} --confirm 5 --dry-run")).status(0).out;

@@ -42,7 +42,7 @@ fn the_port_is_added_without_an_address_and_takes_a_late_one() {
 }
 
 #[test]
-fn a_bridge_that_the_network_manager_has_made_first_is_accepted() {
+fn a_bridge_that_the_network_manager_created_first_is_accepted() {
     let host = bridged("true");
     host.netpipe(ADD).status(0);
     reboot(&host);
@@ -54,7 +54,7 @@ fn a_bridge_that_the_network_manager_has_made_first_is_accepted() {
 }
 
 #[test]
-fn a_lease_is_warned_of_and_its_renewal_on_the_port_reaches_the_bridge() {
+fn a_leased_address_gets_a_warning_and_its_renewal_reaches_the_bridge() {
     let host = bridged(&format!("ip address add {LEASE} valid_lft 500 preferred_lft 500"));
     host.netpipe(ADD).status(0).stderr_has("unless the host's DHCP client runs on `br0`");
     host.sh(&format!("ip address add {LEASE} valid_lft 9900 preferred_lft 9900"));

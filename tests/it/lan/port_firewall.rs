@@ -21,7 +21,7 @@ fn filter(host: &Host, hook: &str, rules: &str) {
 }
 
 #[test]
-fn a_move_that_changes_a_verdict_is_refused() {
+fn a_move_that_changes_a_firewall_verdict_is_refused() {
     let host = host();
     let bound = ["[::]:22", "127.0.0.1:25"];
     let bind = || bound.map(|at| TcpListener::bind(at).unwrap());
@@ -54,7 +54,7 @@ fn a_move_that_changes_a_verdict_is_refused() {
 }
 
 #[test]
-fn the_user_may_go_on_and_a_recorded_port_is_restored() {
+fn no_firewall_allows_the_move_and_repair_restores_the_port() {
     let host = host();
     filter(&host, "input", "iifname eth0 drop");
     let file = host.directory().join("lan.yaml");

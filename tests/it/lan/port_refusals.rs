@@ -4,7 +4,7 @@ use super::port::setup_lan_host_with_bridge;
 use crate::support::{Host, fixtures};
 
 #[test]
-fn a_bridge_that_holds_addresses_of_its_port_stays() {
+fn del_refuses_a_bridge_that_has_its_ports_addresses() {
     let (host, _blue) = setup_lan_host_with_bridge();
     host.netpipe("detach netns:blue").status(0);
     let before = host.snapshot();
@@ -20,7 +20,7 @@ fn a_bridge_that_holds_addresses_of_its_port_stays() {
 }
 
 #[test]
-fn a_port_without_addresses_goes_with_its_bridge() {
+fn bridge_del_releases_a_port_without_addresses() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     let before = host.snapshot();
@@ -31,7 +31,7 @@ fn a_port_without_addresses_goes_with_its_bridge() {
 }
 
 #[test]
-fn an_interface_whose_frames_are_somebody_elses_is_explained() {
+fn a_nic_used_by_a_macvlan_is_refused_with_a_hint() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
          ip link add mv0 link nic0 type macvlan mode bridge");
@@ -45,7 +45,7 @@ fn an_interface_whose_frames_are_somebody_elses_is_explained() {
 }
 
 #[test]
-fn what_is_no_ethernet_is_explained() {
+fn a_non_ethernet_interface_is_refused_with_a_hint() {
     let host = Host::new();
     host.sh("ip tuntap add tun0 mode tun");
     host.netpipe("bridge add br0").status(0);
@@ -57,7 +57,7 @@ fn what_is_no_ethernet_is_explained() {
 }
 
 #[test]
-fn a_second_interface_keeps_its_addresses() {
+fn take_address_is_refused_for_a_second_interface() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
@@ -73,7 +73,7 @@ fn a_second_interface_keeps_its_addresses() {
 }
 
 #[test]
-fn routes_with_several_next_hops_are_named() {
+fn take_address_refuses_routes_with_several_next_hops() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
@@ -94,7 +94,7 @@ fn routes_with_several_next_hops_are_named() {
 }
 
 #[test]
-fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
+fn a_direct_route_bound_to_an_interface_blocks_the_move() {
     let host = Host::new();
     fixtures::create_lan(&host);
     let (add, del) = ("bridge port add br0 eth0 --take-address", "bridge port del br0 eth0");
@@ -122,7 +122,7 @@ fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
 }
 
 #[test]
-fn a_dry_run_refuses_what_the_real_one_does() {
+fn dry_run_refuses_the_same_as_the_real_command() {
     let host = Host::new();
     fixtures::create_lan(&host);
     for command in [
@@ -152,7 +152,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
 
 /// Names are hashed to 256 lock files, and these two collide.
 #[test]
-fn a_bridge_and_a_nic_may_have_one_lock() {
+fn a_bridge_and_a_nic_that_share_a_lock_file_do_not_deadlock() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.netpipe("bridge add br218").status(0);
@@ -163,7 +163,7 @@ fn a_bridge_and_a_nic_may_have_one_lock() {
 }
 
 #[test]
-fn a_port_is_taken_out_by_the_command_that_gives_its_addresses_back() {
+fn refusals_for_a_nic_in_a_bridge_suggest_bridge_port_del() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.add_container("blue");

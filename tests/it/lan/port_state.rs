@@ -9,7 +9,7 @@ use crate::support::{Host, RunOutput, fixtures, lock};
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 #[test]
-fn a_check_finds_what_changed_and_repairs_it() {
+fn check_reports_and_repairs_port_drift() {
     let (host, _blue) = setup_lan_host_with_bridge();
     host.netpipe(ADD).status(0);
     let joined = host.snapshot();
@@ -29,7 +29,7 @@ fn a_check_finds_what_changed_and_repairs_it() {
 }
 
 #[test]
-fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
+fn gc_returns_the_addresses_to_the_nic_when_its_bridge_is_deleted() {
     let host = Host::new();
     fixtures::create_lan(&host);
     let before = host.snapshot().without_lines_containing("store");
@@ -47,7 +47,7 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
 }
 
 #[test]
-fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
+fn port_del_of_a_deleted_nic_removes_its_addresses_from_the_bridge() {
     let host = Host::new();
     host.netpipe("bridge add br0 --address 10.1.0.1/24").status(0);
     let before = host.snapshot();
@@ -73,7 +73,7 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
 }
 
 #[test]
-fn an_interface_that_was_down_is_down_again() {
+fn an_interface_that_was_down_is_down_again_after_port_del() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
          ip address add 172.16.0.2/24 dev nic0");
@@ -120,7 +120,7 @@ fn lifetimes_metrics_and_own_routes_of_addresses_move() {
 }
 
 #[test]
-fn a_bridge_of_a_larger_mtu_has_its_own_again() {
+fn port_del_restores_the_bridges_larger_mtu() {
     let host = Host::new();
     fixtures::create_lan(&host);
     for command in ["bridge add br0 --mtu 9000", "bridge add br1"] {
@@ -154,7 +154,7 @@ fn is_joined(host: &Host) {
 }
 
 #[test]
-fn after_a_boot_a_repair_makes_the_port_anew() {
+fn repair_after_a_reboot_readds_the_port() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
@@ -195,7 +195,7 @@ fn a_boot_during_a_repair_loses_nothing() {
 }
 
 #[test]
-fn an_add_that_fails_after_a_boot_has_forgotten_nothing() {
+fn a_failed_add_after_a_reboot_keeps_the_record() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
@@ -209,7 +209,7 @@ fn an_add_that_fails_after_a_boot_has_forgotten_nothing() {
 }
 
 #[test]
-fn a_port_that_somebody_else_makes_at_boot_is_theirs() {
+fn repair_after_a_reboot_accepts_a_port_that_is_already_in_the_bridge() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     host.netpipe("bridge add br0").status(0);
@@ -221,7 +221,7 @@ fn a_port_that_somebody_else_makes_at_boot_is_theirs() {
 }
 
 #[test]
-fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
+fn port_add_and_del_wait_for_the_routes_lock() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
          ip link set nic0 up && ip address add 192.0.2.1/24 dev nic0");

@@ -38,12 +38,12 @@ enum HostKind {
 }
 
 #[test]
-fn frames_arrive_just_where_the_model_says() {
+fn frames_arrive_exactly_where_the_model_predicts() {
     play_seeds(HostKind::Bare);
 }
 
 #[test]
-fn so_do_fragments_and_multicast_beside_docker() {
+fn fragments_and_multicast_match_the_model_beside_docker() {
     if needs("br_netfilter") {
         play_seeds(HostKind::WithDocker);
     }
@@ -135,7 +135,7 @@ fn lines_that_matter(seed: u64) -> Vec<String> {
 
 /// After a change in [`choose`], other seeds may be needed.
 #[test]
-fn those_seeds_depend_on_each_kind_of_command() {
+fn ci_seeds_exercise_each_kind_of_command() {
     let lines = SEEDS.map(lines_that_matter).concat();
     for kind in [
         "gretap br0 --remote --remote --trunk",

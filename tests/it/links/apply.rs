@@ -29,7 +29,7 @@ fn round_trip(host: &Host, file: &str) {
 }
 
 #[test]
-fn vlans_of_a_bridge() {
+fn bridge_vlans_round_trip_through_apply_and_export() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -47,7 +47,7 @@ fn vlans_of_a_bridge() {
 }
 
 #[test]
-fn links_on_a_nic_and_gre() {
+fn nic_links_and_gre_round_trip_through_apply_and_export() {
     if !needs("vlan") || !needs("ipvlan") || !needs("gretap") || !needs("dummy") {
         return;
     }
@@ -70,7 +70,7 @@ fn links_on_a_nic_and_gre() {
 }
 
 #[test]
-fn nics_shapes_peers_and_a_switch() {
+fn nics_shapes_veths_and_ovs_round_trip_through_apply_and_export() {
     if !needs("macvlan") || !needs("tbf") || !needs("vxlan") {
         return;
     }
@@ -117,7 +117,7 @@ fn a_changed_shape_is_reported_as_a_change() {
 }
 
 #[test]
-fn what_a_server_gave_is_no_part_of_the_file() {
+fn leased_addresses_are_not_part_of_the_topology_file() {
     let host = Host::new();
     let (_blue, srv) = create_bridge_and_containers(&host);
     let server = start_dnsmasq(&host, &srv, "--dhcp-range=10.9.0.50,10.9.0.60,3600");
@@ -142,7 +142,7 @@ fn what_a_server_gave_is_no_part_of_the_file() {
 }
 
 #[test]
-fn a_plan_has_each_vlan_of_one_nic() {
+fn plan_lists_each_vlan_of_a_nic() {
     if !needs("vlan") || !needs("macvlan") {
         return;
     }

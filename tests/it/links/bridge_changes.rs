@@ -97,7 +97,7 @@ fn exact_keeps_added_nics_and_gateways() {
 }
 
 #[test]
-fn a_refused_change_leaves_everything() {
+fn a_refused_change_changes_nothing() {
     let host = Host::new();
     host.sh("ip link add lan0 type bridge stp_state 1 && ip address add 192.0.2.1/24 dev lan0");
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
@@ -189,7 +189,7 @@ fn port_del_removes_a_listed_port_from_open_vswitch() {
 }
 
 #[test]
-fn a_new_ipv6_prefix_leaves_routes_their_source() {
+fn a_new_ipv6_prefix_length_keeps_the_source_address_of_routes() {
     let host = Host::new();
     let set_prefix =
         |length: u8| host.command(format!("bridge add br0 --address fd00::1/{length} --exact"));

@@ -88,7 +88,7 @@ fn serves(guest: &Guest, blue: &Container, name: &str) {
 }
 
 #[test]
-fn a_container_of_lxc_is_found_in_version_2() {
+fn an_lxc_container_is_found_in_cgroup_v2() {
     let name = unique("v2");
     // The names of LXC 4 and later, and of older releases, with LXC's sibling groups.
     for group in [format!("lxc.payload.{name}"), format!("lxc/{name}")] {
@@ -101,14 +101,14 @@ fn a_container_of_lxc_is_found_in_version_2() {
 }
 
 #[test]
-fn its_processes_may_be_in_groups_below() {
+fn a_containers_processes_are_found_in_child_cgroups() {
     let name = unique("below");
     let (guest, blue) = Guest::new(&[format!("{V2}/{name}/init.scope")]);
     serves(&guest, &blue, &name);
 }
 
 #[test]
-fn a_container_of_lxc_is_found_in_version_1() {
+fn an_lxc_container_is_found_in_cgroup_v1() {
     if !needs("cgroup_v1") {
         return;
     }
@@ -118,7 +118,7 @@ fn a_container_of_lxc_is_found_in_version_1() {
 }
 
 #[test]
-fn one_namespace_in_both_versions_is_one_container() {
+fn a_container_in_both_cgroup_versions_is_not_ambiguous() {
     if !needs("cgroup_v1") {
         return;
     }
@@ -128,7 +128,7 @@ fn one_namespace_in_both_versions_is_one_container() {
 }
 
 #[test]
-fn two_of_a_name_are_told_apart_by_their_path() {
+fn cgroups_with_the_same_name_are_distinguished_by_path() {
     let name = unique("two");
     let (guest, blue) = Guest::new(&[format!("{V2}/{name}.a/{name}")]);
     let red = guest.host.add_container("red");
@@ -150,7 +150,7 @@ fn two_of_a_name_are_told_apart_by_their_path() {
 }
 
 #[test]
-fn a_group_without_processes_is_told() {
+fn an_empty_cgroup_is_reported() {
     let name = unique("empty");
     let (mut guest, _blue) = Guest::new(&[format!("{V2}/{name}")]);
     guest.process.kill().unwrap();
@@ -163,7 +163,7 @@ fn a_group_without_processes_is_told() {
 }
 
 #[test]
-fn a_container_that_was_started_again_is_wired_again() {
+fn a_restarted_container_is_attached_again() {
     let name = unique("again");
     let (mut guest, _blue) = Guest::new(&[format!("{V2}/{name}")]);
     guest.pipework(&format!("br1 {name} 10.0.0.5/24")).status(0);

@@ -23,7 +23,7 @@ fn count_deletions(host: &Host, strace_options: &str, command: &str) -> (usize, 
 }
 
 #[test]
-fn a_child_sends_the_deletion_unless_none_can_be_started() {
+fn links_are_deleted_in_a_child_process_if_one_can_start() {
     let host = Host::new();
     let web = host.add_container("web");
     host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
@@ -122,7 +122,7 @@ fn a_bridge_that_cannot_be_locked_keeps_only_its_own_attachments() {
 }
 
 #[test]
-fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
+fn prune_uses_one_deletion_per_kind_and_few_writes() {
     if !needs("vxlan") {
         return;
     }
@@ -167,7 +167,7 @@ fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
 }
 
 #[test]
-fn a_signal_does_not_keep_the_mtu_of_pruned_tunnels() {
+fn an_interrupted_prune_restores_the_mtu_that_its_tunnels_lowered() {
     if !needs("vxlan") {
         return;
     }

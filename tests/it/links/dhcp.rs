@@ -6,7 +6,7 @@ use crate::support::needs;
 
 /// An ipvlan has the NIC's MAC, and gets no answer before it has an address.
 #[test]
-fn an_ipvlan_asks_by_its_nic() {
+fn an_ipvlan_gets_a_lease_through_its_parent_nic() {
     if !needs("ipvlan") {
         return;
     }
@@ -32,7 +32,7 @@ fn an_ipvlan_asks_by_its_nic() {
 }
 
 #[test]
-fn a_macvlan_gets_an_address_of_the_lan() {
+fn a_macvlan_gets_a_lease_from_the_lan() {
     if !needs("macvlan") {
         return;
     }

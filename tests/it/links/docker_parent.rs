@@ -6,7 +6,7 @@ use crate::plugin::docker_calls::{call_network_driver, start_plugin_agent};
 use crate::support::{Host, needs};
 
 #[test]
-fn a_missing_parent_with_a_number_is_a_vlan_and_a_routed_ipvlan_needs_no_gateway() {
+fn a_dotted_parent_creates_a_vlan_and_l3_ipvlan_needs_no_gateway() {
     if !needs("vlan") || !needs("ipvlan") {
         return;
     }

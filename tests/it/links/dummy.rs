@@ -3,7 +3,7 @@
 use crate::support::{Host, needs, tcp_transfer};
 
 #[test]
-fn a_container_has_an_address_by_itself() {
+fn a_dummy_link_gives_a_container_a_local_address() {
     if !needs("dummy") {
         return;
     }
@@ -37,7 +37,7 @@ fn a_container_has_an_address_by_itself() {
 }
 
 #[test]
-fn a_router_is_reached_by_two_names_of_it() {
+fn a_dummy_address_is_reachable_through_another_interface() {
     if !needs("dummy") {
         return;
     }
@@ -52,7 +52,7 @@ fn a_router_is_reached_by_two_names_of_it() {
 }
 
 #[test]
-fn it_goes_with_its_container() {
+fn gc_cleans_up_the_dummy_link_of_a_removed_container() {
     if !needs("dummy") {
         return;
     }

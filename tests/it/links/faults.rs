@@ -66,35 +66,35 @@ fn survives(command: &str, least: u32) {
 }
 
 #[test]
-fn ipvlan() {
+fn ipvlan_attach_and_detach_recover_from_injected_faults() {
     if needs("ipvlan") {
         survives("attach netns:blue ipvlan:nic0 10.0.0.5/24 --host-shim", 12);
     }
 }
 
 #[test]
-fn dummy() {
+fn dummy_attach_and_detach_recover_from_injected_faults() {
     if needs("dummy") {
         survives("attach netns:blue dummy 10.0.0.5/24", 6);
     }
 }
 
 #[test]
-fn vlan() {
+fn vlan_attach_and_detach_recover_from_injected_faults() {
     if needs("vlan") {
         survives("attach netns:blue nic0 10.0.0.5/24 --vlan 10", 9);
     }
 }
 
 #[test]
-fn vlan_in_a_vlan() {
+fn qinq_attach_and_detach_recover_from_injected_faults() {
     if needs("802.1ad") {
         survives("attach netns:blue nic0 10.0.0.5/24 --svlan 100 --vlan 10 --host-shim", 17);
     }
 }
 
 #[test]
-fn repair_of_a_vlan() {
+fn vlan_repair_can_be_repeated_after_a_fault_at_every_step() {
     if !needs("vlan") {
         return;
     }
@@ -116,7 +116,7 @@ fn repair_of_a_vlan() {
 }
 
 #[test]
-fn macvlan() {
+fn macvlan_attach_and_detach_recover_from_injected_faults() {
     // A macvlan needs no emulated kernel, so this file also runs where it is fast.
     if needs("macvlan") {
         survives("attach netns:blue nic0 10.0.0.5/24 --host-shim", 12);

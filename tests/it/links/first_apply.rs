@@ -56,7 +56,7 @@ fn mtu_of(host: &Host, link: &str) -> String {
 const VXLAN: &str = "kind: vxlan, remote: 192.168.7.9";
 
 #[test]
-fn each_tunnel_reads_no_more_on_a_larger_host() {
+fn netlink_reads_grow_linearly_with_the_number_of_tunnels() {
     assert_linear(|count| {
         let host = wired();
         let tunnels = numbered(count, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
@@ -95,7 +95,7 @@ fn a_tunnel_is_planned_after_the_one_that_carries_it() {
 }
 
 #[test]
-fn a_refused_tunnel_leaves_the_others_of_its_file() {
+fn a_refused_tunnel_does_not_block_the_others_in_its_file() {
     let host = wired();
     host.sh("ip link add other type vxlan id 3 dstport 4789");
     let tunnels = numbered(5, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
@@ -138,7 +138,7 @@ fn tunnels_that_are_added_together_survive_a_fault() {
 }
 
 #[test]
-fn containers_fit_a_tunnel_that_was_finished_before_a_signal() {
+fn container_mtu_follows_a_tunnel_finished_before_a_signal() {
     let host = wired();
     let container = host.add_container("c1");
     host.netpipe("attach netns:c1 br1 10.0.0.2/24 --no-probe").status(0);
@@ -172,7 +172,7 @@ fn list_vlans(host: &Host) -> String {
 const PORT_VLANS: &str = "p#: {bridge: br0, tagged: 10#, no-default: true}";
 
 #[test]
-fn the_vlans_of_each_port_read_no_more_on_a_larger_bridge() {
+fn netlink_reads_for_vlans_grow_linearly_with_the_number_of_ports() {
     if !needs("vlan_filtering") {
         return;
     }

@@ -118,7 +118,7 @@ fn all_hosts_are_drawn() {
 }
 
 #[test]
-fn what_is_missing_is_drawn_as_missing() {
+fn missing_links_are_drawn_as_missing() {
     if !needs("vxlan") {
         return;
     }
@@ -172,7 +172,7 @@ fn read_by(host: &Host, program: &str, args: &str, drawing: &str) -> String {
 }
 
 #[test]
-fn other_programs_read_it() {
+fn output_formats_stay_valid_with_special_characters_in_names() {
     if !needs("vxlan") {
         return;
     }
@@ -213,7 +213,7 @@ fn other_programs_read_it() {
 }
 
 #[test]
-fn of_nothing_there_is_a_drawing_too() {
+fn an_empty_store_gives_an_empty_graph() {
     let host = Host::new();
     let before = host.snapshot();
     let graph = host.netpipe("graph --json").status(0).json();
@@ -226,7 +226,7 @@ fn of_nothing_there_is_a_drawing_too() {
 }
 
 #[test]
-fn a_record_that_cannot_be_read_hides_no_other() {
+fn a_corrupt_record_does_not_hide_the_others() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");

@@ -5,7 +5,7 @@ use crate::support::needs;
 use crate::support::wan::Wan;
 
 #[test]
-fn the_commands_of_a_dry_run_make_the_same() {
+fn dry_run_commands_create_the_same_tunnel() {
     let all = ["gre", "gretap", "ip6gre", "ip6gretap", "geneve"];
     if !all.into_iter().all(needs) {
         return;
@@ -64,7 +64,7 @@ fn details(host: &crate::support::Host) -> String {
 }
 
 #[test]
-fn one_tunnel_for_a_key_between_two_hosts() {
+fn a_second_tunnel_with_the_same_key_and_endpoints_is_refused() {
     if !needs("gretap") || !needs("geneve") {
         return;
     }
@@ -136,7 +136,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
 }
 
 #[test]
-fn the_kernels_own_tunnels_are_neither_listed_nor_to_be_deleted() {
+fn kernel_fallback_tunnels_are_not_listed_and_cannot_be_deleted() {
     if !needs("gretap") {
         return;
     }

@@ -3,7 +3,7 @@
 use crate::support::Host;
 
 #[test]
-fn only_an_infiniband_nic_has_such_children() {
+fn ipoib_refuses_a_parent_that_is_not_infiniband() {
     let host = Host::new();
     host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1");

@@ -4,7 +4,7 @@ use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
 
 #[test]
-fn in_mode_l2_they_reach_each_other_and_the_lan() {
+fn l2_mode_connects_containers_to_each_other_and_the_lan() {
     if !needs("ipvlan") {
         return;
     }
@@ -73,17 +73,17 @@ fn routed(mode: &str) {
 }
 
 #[test]
-fn in_mode_l3_they_are_routed() {
+fn l3_mode_routes_container_traffic() {
     routed("l3");
 }
 
 #[test]
-fn in_mode_l3s_they_are_routed() {
+fn l3s_mode_routes_container_traffic() {
     routed("l3s");
 }
 
 #[test]
-fn who_is_in_the_way_is_named() {
+fn mixing_macvlan_and_ipvlan_is_refused_and_names_the_other_link() {
     if !needs("ipvlan") || !needs("macvlan") {
         return;
     }
@@ -118,7 +118,7 @@ fn who_is_in_the_way_is_named() {
 }
 
 #[test]
-fn in_a_container_with_two_the_right_one_is_mended() {
+fn repair_picks_the_right_one_of_two_ipvlans_in_a_container() {
     if !needs("ipvlan") {
         return;
     }

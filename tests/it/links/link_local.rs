@@ -33,7 +33,7 @@ fn find_host_end(host: &Host) -> String {
 }
 
 #[test]
-fn a_bridge_has_one_only_while_it_has_another_address() {
+fn a_bridge_has_a_link_local_address_only_while_it_has_another_address() {
     let host = Host::new();
     let web = host.add_container("web");
     host.netpipe("bridge add br0").status(0);
@@ -62,7 +62,7 @@ fn takes_packets(host: &Host, link: &str) -> [bool; 2] {
 }
 
 #[test]
-fn the_host_takes_packets_only_from_a_bridge_with_an_address_or_a_route() {
+fn host_accepts_packets_only_from_a_bridge_with_an_address_or_route() {
     let host = Host::new();
     host.sh("set -e; for scope in all default; do echo 0 >/proc/sys/net/ipv4/conf/$scope/rp_filter; done
         ip address add 192.0.2.1/32 dev lo; ip link add mine up type bridge");
@@ -91,7 +91,7 @@ fn the_host_takes_packets_only_from_a_bridge_with_an_address_or_a_route() {
 }
 
 #[test]
-fn an_automatic_vlan_link_takes_no_packets() {
+fn host_accepts_no_packets_from_an_automatic_vlan_link() {
     if !needs("vlan") {
         return;
     }
@@ -104,7 +104,7 @@ fn an_automatic_vlan_link_takes_no_packets() {
 }
 
 #[test]
-fn older_links_lose_theirs_and_foreign_ones_keep_them() {
+fn link_local_addresses_are_removed_from_own_links_but_not_foreign_ones() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("attach netns:web br9 10.9.0.5/24").status(0);
@@ -130,7 +130,7 @@ fn older_links_lose_theirs_and_foreign_ones_keep_them() {
 }
 
 #[test]
-fn open_vswitch_and_a_routers_port_have_none() {
+fn ovs_bridges_and_router_ports_have_no_link_local_address() {
     if !needs("nftables") {
         return;
     }

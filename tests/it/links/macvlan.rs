@@ -5,7 +5,7 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::needs;
 
 #[test]
-fn a_nic_gives_a_link_of_its_own() {
+fn attaching_to_a_nic_creates_a_macvlan() {
     if !needs("macvlan") {
         return;
     }
@@ -68,7 +68,7 @@ fn a_nic_may_be_in_a_vrf() {
 }
 
 #[test]
-fn a_link_goes_with_its_container() {
+fn gc_cleans_up_the_macvlan_of_a_removed_container() {
     if !needs("macvlan") {
         return;
     }
@@ -82,7 +82,7 @@ fn a_link_goes_with_its_container() {
 }
 
 #[test]
-fn the_link_in_a_namespace_that_others_keep_makes_way() {
+fn a_stale_macvlan_in_a_namespace_kept_alive_by_others_is_deleted() {
     if !needs("macvlan") {
         return;
     }
@@ -103,7 +103,7 @@ fn the_link_in_a_namespace_that_others_keep_makes_way() {
 }
 
 #[test]
-fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
+fn repair_waits_for_the_macvlan_of_a_dying_namespace() {
     if !needs("macvlan") {
         return;
     }
@@ -122,7 +122,7 @@ fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
 }
 
 #[test]
-fn a_nic_is_found_by_its_address() {
+fn a_nic_is_found_by_its_mac_address() {
     if !needs("macvlan") {
         return;
     }
@@ -149,7 +149,7 @@ fn a_nic_is_found_by_its_address() {
 }
 
 #[test]
-fn a_nic_that_is_down_is_told() {
+fn attach_warns_about_a_nic_that_is_down() {
     if !needs("macvlan") {
         return;
     }
@@ -162,7 +162,7 @@ fn a_nic_that_is_down_is_told() {
 }
 
 #[test]
-fn the_mtu_is_the_nics() {
+fn a_macvlan_inherits_the_nics_mtu_and_cannot_exceed_it() {
     if !needs("macvlan") {
         return;
     }

@@ -108,7 +108,7 @@ fn a_triangle_of_single_tunnels_is_refused_and_its_star_forwards() {
 }
 
 #[test]
-fn full_frames_pass_a_trunk_that_comes_last_and_a_tunnel_that_fragments() {
+fn full_frames_pass_a_trunk_added_last_and_a_fragmenting_tunnel() {
     if !has_trunks() {
         return;
     }
@@ -136,7 +136,7 @@ fn full_frames_pass_a_trunk_that_comes_last_and_a_tunnel_that_fragments() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_or_warned_of() {
+fn unworkable_tunnel_options_are_refused_or_get_a_warning() {
     if !has_trunks() {
         return;
     }
@@ -218,14 +218,14 @@ fn every_way_builds_the_same(site: &WanHost, bridge: &str) {
 }
 
 #[test]
-fn every_way_builds_the_same_on_a_linux_bridge() {
+fn cli_compose_and_apply_build_the_same_mesh_on_a_linux_bridge() {
     if has_trunks() {
         every_way_builds_the_same(&Wan::new(1, 1500).hosts[0], "br0");
     }
 }
 
 #[test]
-fn every_way_builds_the_same_on_open_vswitch() {
+fn cli_compose_and_apply_build_the_same_mesh_on_open_vswitch() {
     let wan = Wan::new(1, 1500);
     wan.hosts[0].host.start_ovs();
     every_way_builds_the_same(&wan.hosts[0], "ovs0");
@@ -247,7 +247,7 @@ fn a_mesh_that_has_lost_its_record_is_recorded_as_one_tunnel() {
 }
 
 #[test]
-fn an_older_tunnel_of_open_vswitch_is_mended_and_keeps_its_settings() {
+fn an_old_ovs_tunnel_is_repaired_and_keeps_its_settings() {
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
     site.host.start_ovs();

@@ -10,7 +10,7 @@ fn host() -> Host {
 }
 
 #[test]
-fn one_kind_takes_the_place_of_another() {
+fn exact_replaces_one_link_kind_with_another() {
     if !needs("macvlan") {
         return;
     }
@@ -45,7 +45,7 @@ fn one_kind_takes_the_place_of_another() {
 }
 
 #[test]
-fn all_of_them_go_together() {
+fn detach_all_removes_links_of_different_kinds() {
     if !needs("macvlan") {
         return;
     }
@@ -75,7 +75,7 @@ fn all_of_them_go_together() {
 }
 
 #[test]
-fn many_of_them_are_made_by_one_command() {
+fn batch_attaches_links_of_different_kinds() {
     if !needs("macvlan") {
         return;
     }
@@ -96,7 +96,7 @@ fn many_of_them_are_made_by_one_command() {
 }
 
 #[test]
-fn a_link_that_was_renamed_in_there_goes_all_the_same() {
+fn detach_removes_a_link_that_was_renamed_in_the_container() {
     if !needs("macvlan") {
         return;
     }
@@ -110,7 +110,7 @@ fn a_link_that_was_renamed_in_there_goes_all_the_same() {
 }
 
 #[test]
-fn a_wire_that_does_not_take_a_place_frees_both_ends_addresses() {
+fn a_failed_replacement_by_a_veth_pair_frees_both_ends_addresses() {
     let host = host();
     host.add_container("blue");
     host.add_container("red");

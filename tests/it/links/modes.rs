@@ -22,7 +22,7 @@ fn two(mode: &str) -> Option<(Host, Container, Container, Container)> {
 }
 
 #[test]
-fn in_mode_bridge_they_reach_each_other() {
+fn bridge_mode_connects_containers_to_each_other() {
     let Some((_host, lan, blue, red)) = two("bridge") else {
         return;
     };
@@ -31,7 +31,7 @@ fn in_mode_bridge_they_reach_each_other() {
 }
 
 #[test]
-fn in_mode_private_they_reach_the_lan_alone() {
+fn private_mode_connects_containers_only_to_the_lan() {
     let Some((_host, lan, blue, red)) = two("private") else {
         return;
     };
@@ -51,7 +51,7 @@ fn hairpin(lan: &Container) {
 }
 
 #[test]
-fn in_mode_vepa_they_reach_each_other_by_the_switch() {
+fn vepa_mode_connects_containers_only_through_a_hairpin_switch() {
     let Some((_host, lan, blue, red)) = two("vepa") else {
         return;
     };
@@ -66,7 +66,7 @@ fn in_mode_vepa_they_reach_each_other_by_the_switch() {
 }
 
 #[test]
-fn in_mode_passthru_one_has_the_nic_for_itself() {
+fn passthru_mode_uses_the_nic_exclusively() {
     if !needs("macvlan") {
         return;
     }
@@ -98,7 +98,7 @@ fn in_mode_passthru_one_has_the_nic_for_itself() {
 }
 
 #[test]
-fn in_mode_source_only_some_are_heard() {
+fn source_mode_accepts_only_the_listed_macs() {
     if !needs("macvlan") {
         return;
     }
@@ -146,7 +146,7 @@ fn in_mode_source_only_some_are_heard() {
 }
 
 #[test]
-fn another_mode_is_put_right_in_place() {
+fn a_changed_mode_is_repaired_in_place() {
     let Some((host, _lan, blue, red)) = two("private") else {
         return;
     };

@@ -50,7 +50,7 @@ fn attach(host: &Host, name: &str, arguments: &str) {
 }
 
 #[test]
-fn a_small_container_leaves_the_hosts_bridge_and_later_containers_alone() {
+fn a_small_container_mtu_leaves_the_bridge_and_later_containers_alone() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     attach(host, "small", "br0 192.0.1.20/24 --mtu 1300");
@@ -66,7 +66,7 @@ fn a_small_container_leaves_the_hosts_bridge_and_later_containers_alone() {
 }
 
 #[test]
-fn a_small_container_leaves_a_foreign_switch_alone() {
+fn a_small_container_mtu_leaves_a_foreign_ovs_bridge_alone() {
     let host = Host::new();
     host.start_ovs();
     host.vsctl("add-br lan -- set Bridge lan datapath_type=netdev");
@@ -78,7 +78,7 @@ fn a_small_container_leaves_a_foreign_switch_alone() {
 }
 
 #[test]
-fn a_restarted_container_follows_its_card() {
+fn a_restarted_container_follows_the_nics_mtu() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     host.sh("ip link add nic0 up type veth peer name nic1");
@@ -98,7 +98,7 @@ fn a_restarted_container_follows_its_card() {
 }
 
 #[test]
-fn status_names_a_container_whose_card_has_shrunk() {
+fn status_reports_a_container_whose_nic_mtu_has_shrunk() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     attach(host, "web", "br0 192.0.1.20/24");
@@ -120,7 +120,7 @@ fn status_names_a_container_whose_card_has_shrunk() {
 }
 
 #[test]
-fn a_repair_frees_a_bridge_that_the_last_release_has_lowered() {
+fn repair_raises_a_bridge_mtu_that_the_last_release_lowered() {
     if !needs("vxlan") {
         return;
     }
@@ -138,7 +138,7 @@ fn a_repair_frees_a_bridge_that_the_last_release_has_lowered() {
 }
 
 #[test]
-fn a_bridge_that_returns_with_another_mtu_keeps_it() {
+fn a_bridge_recreated_with_another_mtu_keeps_that_mtu() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     attach(host, "web", "br0 192.0.1.20/24");
@@ -157,7 +157,7 @@ fn wait_for_mtus<const N: usize>(host: &Host, links: [&str; N], mtus: [u32; N]) 
 }
 
 #[test]
-fn the_agent_lets_a_bridge_follow_a_card_that_grows_or_joins_late() {
+fn agent_lets_the_bridge_mtu_follow_a_nic_that_grows_or_joins_late() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     attach(host, "web", "br0 192.0.1.20/24");
@@ -183,7 +183,7 @@ fn the_agent_lets_a_bridge_follow_a_card_that_grows_or_joins_late() {
 }
 
 #[test]
-fn a_routers_port_lets_the_hosts_bridge_follow_its_card() {
+fn a_router_port_lets_the_hosts_bridge_follow_the_nics_mtu() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
@@ -206,7 +206,7 @@ fn a_routers_port_lets_the_hosts_bridge_follow_its_card() {
 }
 
 #[test]
-fn a_routers_port_lets_netpipes_bridge_with_the_hosts_address_follow_its_card() {
+fn a_router_port_lets_a_take_address_bridge_follow_the_nics_mtu() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
@@ -227,7 +227,7 @@ fn a_routers_port_lets_netpipes_bridge_with_the_hosts_address_follow_its_card() 
 }
 
 #[test]
-fn the_agent_lets_a_switch_follow_a_wider_card() {
+fn agent_lets_an_ovs_bridge_follow_a_larger_nic_mtu() {
     let host = Host::new();
     host.start_ovs();
     host.sh("ip link add nic0 mtu 4000 up type veth peer name nic1");
@@ -249,7 +249,7 @@ fn count_port_lists(log: &str) -> usize {
 }
 
 #[test]
-fn an_attach_and_the_agents_refit_list_the_ports_only_a_few_times() {
+fn attach_and_the_agents_mtu_update_list_the_ports_only_a_few_times() {
     const CONTAINERS: usize = 12;
     let wan = Wan::new(1, 4000);
     let host = &wan.hosts[0].host;
@@ -282,7 +282,7 @@ fn an_attach_and_the_agents_refit_list_the_ports_only_a_few_times() {
 }
 
 #[test]
-fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
+fn a_tunnel_lowers_container_mtus_but_not_the_hosts_bridge() {
     if !needs("vxlan") {
         return;
     }
@@ -304,7 +304,7 @@ fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
 }
 
 #[test]
-fn a_container_that_returns_before_its_tunnel_fits_it() {
+fn a_container_repaired_before_its_tunnel_gets_the_tunnels_mtu() {
     if !needs("vxlan") {
         return;
     }
@@ -361,7 +361,7 @@ fn the_hosts_address_keeps_its_mtu_in_a_bridge_with_a_tunnel() {
 }
 
 #[test]
-fn a_recreated_tunnel_follows_its_card_unless_its_mtu_was_requested() {
+fn a_recreated_tunnel_follows_the_nics_mtu_unless_one_was_requested() {
     if !needs("vxlan") {
         return;
     }
@@ -403,7 +403,7 @@ const NARROW_BRIDGE: &str = "ip link add br0 up type bridge && \
     ip link add nic0 mtu 1450 master br0 up type veth peer name nic1";
 
 #[test]
-fn status_names_a_multicast_tunnel_that_no_repair_lets_lower_the_hosts_bridge() {
+fn a_multicast_tunnel_lowering_the_hosts_mtu_is_reported_not_recreated() {
     if !needs("vxlan") {
         return;
     }
@@ -496,7 +496,7 @@ fn a_tunnel_with_dev_works_without_lowering_the_hosts_bridge() {
 }
 
 #[test]
-fn a_jumbo_bridge_follows_its_card_after_everything_is_undone() {
+fn a_jumbo_bridge_follows_the_nics_mtu_after_everything_is_undone() {
     if !needs("vxlan") {
         return;
     }

@@ -74,7 +74,7 @@ fn full_packets_pass_over_gre_and_trunks() {
 }
 
 #[test]
-fn more_seeds_pass_over_all_tunnels() {
+fn full_packets_pass_over_all_tunnels_with_more_seeds() {
     if ["vxlan", "gretap", "vlan_filtering"].into_iter().all(needs) {
         play_seeds(("vxlan wan --vni 7", 50), &[false, true], 10..18);
         play_seeds(("gretap wan --key 7", 42), &[false, true], 20..28);

@@ -33,7 +33,7 @@ fn is_so(host: &Host, options: &str) {
 }
 
 #[test]
-fn each_disturbance_is_felt() {
+fn ping_observes_delay_duplication_loss_and_corruption() {
     if !needs("netem") {
         return;
     }
@@ -65,7 +65,7 @@ fn netem(blue: &Container) -> Value {
 }
 
 #[test]
-fn tc_tells_what_was_asked_for() {
+fn tc_shows_the_requested_netem_options() {
     if !needs("netem") {
         return;
     }
@@ -102,7 +102,7 @@ fn tc_tells_what_was_asked_for() {
 }
 
 #[test]
-fn a_rate_and_a_delay_come_together_and_part() {
+fn rate_and_delay_can_be_combined_and_removed_separately() {
     if !needs("netem") {
         return;
     }
@@ -155,7 +155,7 @@ fn a_rate_and_a_delay_come_together_and_part() {
 }
 
 #[test]
-fn a_kernel_without_netem_is_told_so() {
+fn a_kernel_without_netem_is_reported() {
     if !needs_no("netem") {
         return;
     }

@@ -104,7 +104,7 @@ fn ipv6_proxy_entries_move_only_to_a_bridge_that_answers_for_them() {
 }
 
 #[test]
-fn a_lent_nic_gets_its_neighbours_back() {
+fn detach_restores_a_moved_nics_static_neighbours() {
     let (host, _lan) = setup_host_with_static_neighbours();
     host.add_container("web");
     host.sh("ip rule add priority 7 iif nic0 table 7");
@@ -116,7 +116,7 @@ fn a_lent_nic_gets_its_neighbours_back() {
 }
 
 #[test]
-fn a_rule_for_arriving_packets_needs_a_twin_for_the_bridge() {
+fn an_iif_rule_needs_an_equivalent_rule_for_the_bridge() {
     let (host, _lan) = setup_host_with_nic();
     host.sh(
         "ip address add 10.0.0.2/24 dev nic0 && ip route add blackhole 10.9.0.0/16 table 7 && \
@@ -133,7 +133,7 @@ fn a_rule_for_arriving_packets_needs_a_twin_for_the_bridge() {
 }
 
 #[test]
-fn a_rule_with_another_selector_or_action_is_no_twin() {
+fn a_rule_with_another_selector_or_action_is_not_equivalent() {
     let (host, _lan) = setup_host_with_nic();
     host.sh("ip address add 10.0.0.2/24 dev nic0 && ip rule add priority 7 iif nic0 tos 0x10 dport 443 prohibit");
     host.netpipe("bridge add br0").status(0);
@@ -149,7 +149,7 @@ fn a_rule_with_another_selector_or_action_is_no_twin() {
 }
 
 #[test]
-fn a_port_is_up_while_it_is_in_the_bridge_and_leaves_as_it_came() {
+fn a_port_is_up_while_in_the_bridge_and_gets_its_old_state_on_removal() {
     let (host, _lan) = setup_host_with_nic();
     let additions = [
         "bridge add br0 --port nic0",
@@ -179,7 +179,7 @@ fn a_port_is_up_while_it_is_in_the_bridge_and_leaves_as_it_came() {
 }
 
 #[test]
-fn a_port_of_a_userspace_switch_stays_there() {
+fn a_port_of_a_userspace_ovs_bridge_is_refused_for_other_uses() {
     let (host, _lan) = setup_host_with_nic();
     host.add_container("web");
     host.start_ovs();

@@ -19,7 +19,7 @@ fn waits(host: &Host, words: &str, nic: &str) -> RunOutput {
 }
 
 #[test]
-fn the_lock_of_a_vlan_is_its_nics() {
+fn commands_on_a_vlan_link_wait_for_its_nics_lock() {
     if !needs("vlan") {
         return;
     }
@@ -33,7 +33,7 @@ fn the_lock_of_a_vlan_is_its_nics() {
 }
 
 #[test]
-fn a_vlan_whose_name_was_cut_stays_for_an_attach_under_way() {
+fn gc_keeps_a_vlan_with_a_truncated_name_during_an_attach() {
     if !needs("vlan") {
         return;
     }

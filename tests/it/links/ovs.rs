@@ -10,7 +10,7 @@ fn host() -> Host {
 }
 
 #[test]
-fn containers_reach_each_other_and_all_goes_as_it_came() {
+fn containers_reach_each_other_and_detach_leaves_nothing() {
     let host = host();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
@@ -55,7 +55,7 @@ fn the_host_reaches_its_containers_by_the_bridges_own_interface() {
 }
 
 #[test]
-fn a_bridge_of_somebody_elses_is_used_and_left() {
+fn a_foreign_bridge_is_used_and_left_unchanged() {
     let host = host();
     let blue = host.add_container("blue");
     host.vsctl(
@@ -72,7 +72,7 @@ fn a_bridge_of_somebody_elses_is_used_and_left() {
 }
 
 #[test]
-fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
+fn check_reports_and_repairs_ovs_drift() {
     let host = host();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --vlan 10").status(0);
@@ -108,7 +108,7 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
 }
 
 #[test]
-fn a_port_goes_with_its_container() {
+fn gc_removes_the_port_of_a_removed_container() {
     let host = host();
     let before = host.snapshot();
     let blue = host.add_container("blue");
@@ -136,7 +136,7 @@ fn a_port_that_lost_its_record_is_collected() {
 }
 
 #[test]
-fn gc_says_whose_a_port_is_that_is_left_over() {
+fn gc_names_the_owner_of_a_leftover_foreign_port() {
     let host = host();
     host.sh("ip link add veth1pl4242 type veth peer name x1");
     host.vsctl("add-br ovs9 -- set Bridge ovs9 datapath_type=netdev -- add-port ovs9 veth1pl4242");
@@ -150,7 +150,7 @@ fn gc_says_whose_a_port_is_that_is_left_over() {
 }
 
 #[test]
-fn a_port_that_the_switch_cannot_use_is_not_made() {
+fn attach_refuses_a_port_name_used_in_another_ovs_bridge() {
     let host = host();
     host.add_container("blue");
     host.add_container("red");
@@ -168,7 +168,7 @@ fn a_port_that_the_switch_cannot_use_is_not_made() {
 }
 
 #[test]
-fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
+fn stopped_ovs_fails_attach_but_does_not_block_detach() {
     let host = host();
     let blue = host.add_container("blue");
     host.netpipe("bridge add ovs0").status(0);
@@ -200,7 +200,7 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
 }
 
 #[test]
-fn dry_run_prints_what_attach_does() {
+fn dry_run_prints_the_ovs_vsctl_commands() {
     let host = host();
     host.add_container("blue");
     let before = host.snapshot();
@@ -217,7 +217,7 @@ fn dry_run_prints_what_attach_does() {
 }
 
 #[test]
-fn a_network_may_be_of_such_a_bridge() {
+fn a_network_can_use_an_ovs_bridge() {
     let host = host();
     host.add_container("blue");
     let before = host.snapshot();
@@ -230,7 +230,7 @@ fn a_network_may_be_of_such_a_bridge() {
 }
 
 #[test]
-fn a_new_namespace_of_the_name_gets_the_port_anew() {
+fn repair_recreates_the_port_for_a_recreated_namespace() {
     let host = host();
     let old = host.add_container("blue");
     let red = host.add_container("red");
@@ -245,7 +245,7 @@ fn a_new_namespace_of_the_name_gets_the_port_anew() {
 }
 
 #[test]
-fn all_of_a_container_goes_at_once_and_a_batch_makes_many() {
+fn batch_adds_several_ports_and_detach_all_removes_them() {
     let host = host();
     for name in ["blue", "red"] {
         host.add_container(name);

@@ -22,7 +22,7 @@ fn ports_of_others(host: &Host) {
 }
 
 #[test]
-fn a_bridge_is_made_found_and_removed() {
+fn a_bridge_is_created_shown_and_removed() {
     let host = host();
     let before = host.snapshot();
     host.netpipe("bridge add ovs0 --address 10.0.0.1/24 --mtu 1400")
@@ -49,7 +49,7 @@ fn a_bridge_is_made_found_and_removed() {
 }
 
 #[test]
-fn a_kind_that_is_written_always_wins() {
+fn an_explicit_bridge_kind_overrides_the_name() {
     let host = host();
     host.netpipe("bridge add ovs:lan").status(0);
     host.netpipe("bridge add wan --ovs --datapath netdev").status(0);
@@ -64,7 +64,7 @@ fn a_kind_that_is_written_always_wins() {
 }
 
 #[test]
-fn ports_are_taken_in_and_leave_unharmed() {
+fn ports_are_added_and_released_unchanged() {
     let host = host();
     host.sh("ip link add port0 type veth peer name x");
     let before = host.snapshot();
@@ -79,7 +79,7 @@ fn ports_are_taken_in_and_leave_unharmed() {
 }
 
 #[test]
-fn what_is_not_netpipes_stays() {
+fn add_and_del_refuse_a_foreign_bridge() {
     let host = host();
     host.vsctl("add-br ovs0 -- set Bridge ovs0 datapath_type=netdev");
     let before = host.snapshot();
@@ -94,7 +94,7 @@ fn what_is_not_netpipes_stays() {
 }
 
 #[test]
-fn a_port_that_would_go_with_its_bridge_keeps_it() {
+fn del_refuses_a_bridge_with_a_foreign_internal_port() {
     let host = host();
     host.netpipe("bridge add ovs0").status(0);
     host.vsctl("add-port ovs0 inner0 -- set Interface inner0 type=internal");
@@ -105,7 +105,7 @@ fn a_port_that_would_go_with_its_bridge_keeps_it() {
 }
 
 #[test]
-fn it_is_said_whose_each_port_is() {
+fn show_names_the_tool_that_created_each_port() {
     let host = host();
     ports_of_others(&host);
     host.netpipe("bridge show ovs9")
@@ -122,7 +122,7 @@ fn it_is_said_whose_each_port_is() {
 }
 
 #[test]
-fn dry_run_prints_what_ovs_vsctl_would_take() {
+fn dry_run_commands_create_the_same_bridge() {
     let host = host();
     let before = host.snapshot();
     let out = host.netpipe("bridge add ovs0 --dry-run").status(0).out;
@@ -136,7 +136,7 @@ fn dry_run_prints_what_ovs_vsctl_would_take() {
 }
 
 #[test]
-fn the_kernels_datapath_is_used_where_it_is() {
+fn kernel_datapath_is_used_if_available() {
     if !needs("openvswitch") {
         return;
     }
@@ -148,7 +148,7 @@ fn the_kernels_datapath_is_used_where_it_is() {
 }
 
 #[test]
-fn a_daemon_that_does_not_run_is_told_of_and_all_is_undone() {
+fn a_stopped_vswitchd_is_reported_and_add_is_rolled_back() {
     let host = Host::new();
     host.start_ovsdb();
     let before = host.snapshot();
@@ -166,7 +166,7 @@ fn a_daemon_that_does_not_run_is_told_of_and_all_is_undone() {
 }
 
 #[test]
-fn doctor_tells_of_the_switch() {
+fn doctor_reports_the_state_of_open_vswitch() {
     let host = Host::new();
     let told = |host: &Host| {
         let all =

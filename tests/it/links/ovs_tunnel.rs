@@ -110,7 +110,7 @@ fn lone() -> Host {
 }
 
 #[test]
-fn a_tunnels_port_is_listed_and_removed_as_it_came() {
+fn a_tunnel_port_is_added_shown_and_removed_cleanly() {
     let host = lone();
     let before = host.snapshot();
     let line =
@@ -197,7 +197,7 @@ fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
 }
 
 #[test]
-fn a_container_that_sends_too_large_packets_is_told_of() {
+fn tunnel_add_warns_about_ports_with_a_larger_mtu() {
     let host = lone();
     host.add_container("blue");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname blue0").status(0);
@@ -211,7 +211,7 @@ fn a_container_that_sends_too_large_packets_is_told_of() {
 }
 
 #[test]
-fn what_the_switch_says_of_a_tunnel_is_read_back_and_undone() {
+fn a_tunnel_that_ovs_rejects_is_reported_and_rolled_back() {
     let host = lone();
     let add = |name: &str| {
         host.netpipe(format!("tunnel add vxlan {name} --vni 7 --remote 192.0.2.2 --bridge ovs0"))
@@ -227,7 +227,7 @@ fn what_the_switch_says_of_a_tunnel_is_read_back_and_undone() {
 }
 
 #[test]
-fn a_check_says_what_the_switch_says() {
+fn check_reports_and_repairs_a_tunnel_with_an_ovs_error() {
     let host = lone();
     host.netpipe("tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0").status(0);
     host.netpipe("check").status(0).stdout_has("tunnel vx1: ok");
@@ -241,7 +241,7 @@ fn a_check_says_what_the_switch_says() {
 }
 
 #[test]
-fn what_such_a_tunnel_cannot_have_is_refused() {
+fn options_that_ovs_tunnels_lack_are_refused() {
     let host = lone();
     host.netpipe("bridge add ovs0").status(0);
     host.vsctl("add-port ovs0 inner0 -- set Interface inner0 type=internal");

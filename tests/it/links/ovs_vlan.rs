@@ -30,7 +30,7 @@ fn mac(container: &Container) -> String {
 }
 
 #[test]
-fn vlans_with_the_same_addresses_never_meet() {
+fn vlans_with_the_same_addresses_are_isolated() {
     let host = host();
     let names = ["a10", "b10", "a20", "b20"];
     let all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
@@ -96,7 +96,7 @@ fn a_port_without_a_vlan_carries_only_untagged_frames() {
 }
 
 #[test]
-fn an_attachment_in_another_vlan_is_another_one() {
+fn attach_with_another_vlan_changes_the_ports_tag() {
     let host = host();
     host.add_container("blue");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 10").status(0);
@@ -134,7 +134,7 @@ fn a_trunk_carries_its_vlans_tagged_and_no_others() {
 }
 
 #[test]
-fn a_trunk_takes_the_steps_of_a_linux_bridge() {
+fn vlan_add_checks_that_an_ovs_trunk_carries_the_vlan() {
     let host = host();
     host.sh("ip link add eth1 type veth peer name far");
     host.netpipe("bridge add ovs0 --port eth1").status(0);

@@ -34,21 +34,21 @@ features! {
 }
 
 #[test]
-fn sh_blocks_for_several_hosts() {
+fn sh_blocks_for_several_hosts_run() {
     if needs("vxlan") && needs("nftables") {
         run_page_script("hosts.sh");
     }
 }
 
 #[test]
-fn sh_blocks_for_vlans_gre_and_netem() {
+fn sh_blocks_for_vlans_gre_and_netem_run() {
     if needs("vlan_filtering") && needs("vlan") && needs("gretap") && needs("netem") {
         run_page_script("links.sh");
     }
 }
 
 #[test]
-fn sh_block_for_a_tenant_on_a_trunk() {
+fn sh_block_for_a_tenant_on_a_trunk_runs() {
     if needs("vlan_filtering") && needs("vlan") && needs("nftables") {
         run_page_script("trunk.sh");
     }

@@ -30,7 +30,7 @@ fn scene() -> (Host, Container, Container) {
 }
 
 #[test]
-fn a_nic_moves_in_and_comes_home() {
+fn attach_moves_a_nic_in_and_detach_returns_it() {
     let (host, blue, lan) = scene();
     let before = host.snapshot();
     host.netpipe(format!("{MOVE} --dry-run"))
@@ -68,7 +68,7 @@ fn a_nic_moves_in_and_comes_home() {
 }
 
 #[test]
-fn an_alias_as_long_as_the_kernel_has_comes_back() {
+fn an_alias_of_maximum_length_is_restored() {
     let (host, blue, _lan) = scene();
     let alias = "é".repeat(127) + "x";
     assert_eq!(alias.len(), 255);
@@ -80,7 +80,7 @@ fn an_alias_as_long_as_the_kernel_has_comes_back() {
 }
 
 #[test]
-fn its_mac_mtu_and_name_are_as_asked_and_put_back() {
+fn mac_mtu_and_name_are_set_and_restored_on_detach() {
     let (host, blue, _lan) = scene();
     let before = host.snapshot();
     host.netpipe(format!(
@@ -94,7 +94,7 @@ fn its_mac_mtu_and_name_are_as_asked_and_put_back() {
 }
 
 #[test]
-fn a_nic_that_was_down_is_down_again() {
+fn a_nic_that_was_down_is_down_again_after_detach() {
     let (host, _blue, _lan) = scene();
     host.sh("ip link set nic0 down");
     let before = host.snapshot();
@@ -104,7 +104,7 @@ fn a_nic_that_was_down_is_down_again() {
 }
 
 #[test]
-fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
+fn a_nic_with_the_hosts_default_route_needs_take_default_route() {
     let (host, _blue, _lan) = scene();
     host.sh("ip route add default via 192.168.1.1 && ip -6 route add default via fd07::1");
     let before = host.snapshot();
@@ -119,7 +119,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
 }
 
 #[test]
-fn what_is_named_alike_is_in_nobodys_way() {
+fn name_collisions_are_handled_when_a_nic_moves_and_returns() {
     let (host, blue, lan) = scene();
     // The NIC's old name is taken in the target, and its new name on the host.
     blue.sh("ip link add nic0 type veth peer name nic1");
@@ -152,7 +152,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
 }
 
 #[test]
-fn a_nic_that_somebody_moved_is_moved_in_again() {
+fn repair_restores_a_nic_that_was_changed_or_moved_out() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     let good = host.snapshot();
@@ -172,7 +172,7 @@ fn a_nic_that_somebody_moved_is_moved_in_again() {
 }
 
 #[test]
-fn a_virtual_nic_goes_with_its_namespace() {
+fn a_virtual_nic_is_destroyed_with_its_namespace() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     host.remove_container(blue);
@@ -196,7 +196,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
 }
 
 #[test]
-fn one_in_a_namespace_that_lives_on_without_its_name_keeps_its_record() {
+fn a_nic_in_a_running_namespace_without_a_name_keeps_its_record() {
     let (host, blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
     let mut process = TestCommand::new(blue.namespaces(), "sleep", "600").spawn();
@@ -211,7 +211,7 @@ fn one_in_a_namespace_that_lives_on_without_its_name_keeps_its_record() {
 }
 
 #[test]
-fn a_nic_is_in_one_place() {
+fn a_moved_nic_cannot_be_attached_twice() {
     let (host, _blue, _lan) = scene();
     host.add_container("red");
     host.netpipe(MOVE).status(0);
@@ -261,7 +261,7 @@ fn a_nic_without_a_record_gets_its_name_back() {
 }
 
 #[test]
-fn a_route_that_cannot_come_back_holds_nobody() {
+fn an_unrestorable_route_does_not_block_detach() {
     let (host, _blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
     // Another link has taken over the route meanwhile.
@@ -274,7 +274,7 @@ fn a_route_that_cannot_come_back_holds_nobody() {
 }
 
 #[test]
-fn a_dry_run_of_a_replacement_brings_it_home_and_in_again() {
+fn dry_run_of_a_replacement_returns_the_nic_and_moves_it_in_again() {
     let (host, _blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
     let before = host.snapshot();
@@ -290,7 +290,7 @@ fn a_dry_run_of_a_replacement_brings_it_home_and_in_again() {
 }
 
 #[test]
-fn routes_of_every_table_and_beside_others_come_home() {
+fn detach_restores_routes_in_all_tables_and_appended_routes() {
     let (host, _blue, _lan) = scene();
     host.sh("ip link add nic2 type veth peer name nic3 && ip link set nic3 up && \
          ip link set nic2 up && ip address add 192.168.3.5/24 dev nic2 && \
@@ -317,7 +317,7 @@ fn routes_of_every_table_and_beside_others_come_home() {
 }
 
 #[test]
-fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
+fn dry_run_shows_the_restore_of_a_nic_already_back_on_the_host() {
     let (host, blue, _lan) = scene();
     let seen = "ip -o -d link show nic0 | sed 's/^[0-9]*//'; ip -o address show nic0";
     let before = host.sh(seen);
@@ -339,7 +339,7 @@ fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
 }
 
 #[test]
-fn a_link_that_a_container_marks_alike_does_not_come_home() {
+fn detach_ignores_a_container_link_with_a_copied_owner_mark() {
     let (host, blue, _lan) = scene();
     let seen = "ip -o link show nic0 | grep -o 'link/ether .*'; \
         ip -o address show nic0 | sed 's/^[0-9]*: //'";

@@ -68,7 +68,7 @@ impl Drop for Scene {
 }
 
 #[test]
-fn a_nic_carries_and_comes_home() {
+fn a_real_nic_carries_traffic_and_returns_on_detach() {
     if !needs("spare_cards") {
         return;
     }
@@ -86,7 +86,7 @@ fn a_nic_carries_and_comes_home() {
 }
 
 #[test]
-fn a_nic_comes_home_when_its_namespace_dies() {
+fn gc_restores_a_nic_after_its_namespace_dies() {
     if !needs("spare_cards") {
         return;
     }
@@ -123,7 +123,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
 }
 
 #[test]
-fn the_next_command_on_a_nic_finds_it_home() {
+fn next_command_finds_the_nic_on_the_host_after_its_namespace_dies() {
     if !needs("spare_cards") {
         return;
     }

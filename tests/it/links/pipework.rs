@@ -60,7 +60,7 @@ fn run_all((host, blue): (&Host, &Container), forms: &[Form]) {
 }
 
 #[test]
-fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
+fn lamp_example_has_a_private_network_that_the_host_can_join() {
     let host = Host::new();
     let (apache, mysql) = (host.add_container("apache"), host.add_container("mysql"));
     let before = host.snapshot();
@@ -79,7 +79,7 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
 }
 
 #[test]
-fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
+fn bridge_examples_set_ifnames_netmasks_gateways_and_macs() {
     let host = Host::new();
     let blue = host.add_container("blue");
     blue.sh("ip link add up0 type veth peer name up1 && ip address add 172.17.0.2/16 dev up0 && \
@@ -145,7 +145,7 @@ fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
 }
 
 #[test]
-fn a_nic_gives_macvlans_or_itself() {
+fn a_nic_is_attached_as_a_macvlan_or_moved_with_direct_phys() {
     if !needs("macvlan") {
         return;
     }
@@ -183,7 +183,7 @@ fn a_nic_gives_macvlans_or_itself() {
 }
 
 #[test]
-fn the_host_reaches_macvlans_by_one_of_its_own() {
+fn host_reaches_macvlans_through_its_own_macvlan() {
     if !needs("macvlan") {
         return;
     }
@@ -198,7 +198,7 @@ fn the_host_reaches_macvlans_by_one_of_its_own() {
 }
 
 #[test]
-fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
+fn a_nic_vlan_is_created_and_deleted_with_its_last_user() {
     if !(needs("vlan") && needs("macvlan")) {
         return;
     }
@@ -229,7 +229,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
 }
 
 #[test]
-fn a_linux_bridge_has_vlans_too() {
+fn vlan_suffix_works_on_a_linux_bridge() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -254,7 +254,7 @@ fn a_linux_bridge_has_vlans_too() {
 }
 
 #[test]
-fn open_vswitch_has_a_bridge_made_with_vlans() {
+fn an_ovs_bridge_is_created_with_vlan_ports() {
     if !needs("ovs") {
         return;
     }
@@ -287,7 +287,7 @@ fn needs_module() -> bool {
 }
 
 #[test]
-fn a_dummy_leads_nowhere() {
+fn dummy_examples_create_dummy_links() {
     if !needs("dummy") {
         return;
     }
@@ -313,7 +313,7 @@ fn a_dummy_leads_nowhere() {
 }
 
 #[test]
-fn routes_rules_and_queues_are_iproute2s() {
+fn route_rule_and_tc_commands_run_iproute2() {
     let host = Host::new();
     let blue = host.add_container("blue");
     pipework(&host, "br1 netns:blue 192.168.2.5/24");
@@ -341,7 +341,7 @@ fn routes_rules_and_queues_are_iproute2s() {
 }
 
 #[test]
-fn a_third_of_all_packets_is_lost() {
+fn tc_example_adds_netem_loss() {
     if !needs("netem") {
         return;
     }
@@ -354,7 +354,7 @@ fn a_third_of_all_packets_is_lost() {
 }
 
 #[test]
-fn an_interface_is_waited_for() {
+fn wait_returns_once_the_interface_is_ready() {
     let host = Host::new();
     let blue = host.add_container("blue");
     // Wait for the network to be ready
@@ -374,7 +374,7 @@ fn an_interface_is_waited_for() {
 }
 
 #[test]
-fn words_without_meaning_are_warned_of() {
+fn ignored_arguments_get_a_warning() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("pipework --direct-phys br1 netns:blue 10.0.0.5/24 02:00:00:00:00:01 @10")
@@ -385,7 +385,7 @@ fn words_without_meaning_are_warned_of() {
 }
 
 #[test]
-fn a_dry_run_and_json_are_netpipes() {
+fn netpipes_dry_run_and_json_options_work() {
     let host = Host::new();
     host.add_container("blue");
     let before = host.snapshot();

@@ -50,7 +50,7 @@ fn given_to(blue: &Container, dev: &str) -> String {
 }
 
 #[test]
-fn every_client_is_netpipes_own() {
+fn every_client_name_uses_the_built_in_dhcp_client() {
     if !needs("macvlan") {
         return;
     }
@@ -91,7 +91,7 @@ fn every_client_is_netpipes_own() {
 }
 
 #[test]
-fn a_client_that_stays_is_one_in_the_background() {
+fn foreground_client_forms_start_a_background_renewer() {
     if !needs("macvlan") {
         return;
     }
@@ -145,7 +145,7 @@ fn each_gets_an_address((host, blue): (&Host, &Container), lines: &[(&str, &str,
 }
 
 #[test]
-fn the_usage_texts_forms_ask_by_nics_and_bridges() {
+fn usage_forms_get_leases_on_nics_and_bridges() {
     if !needs("macvlan") {
         return;
     }
@@ -170,7 +170,7 @@ fn the_usage_texts_forms_ask_by_nics_and_bridges() {
 }
 
 #[test]
-fn the_usage_texts_forms_ask_in_a_vlan() {
+fn usage_forms_get_leases_in_a_vlan() {
     if !(needs("vlan") && needs("macvlan") && needs("vlan_filtering")) {
         return;
     }
@@ -192,7 +192,7 @@ fn the_usage_texts_forms_ask_in_a_vlan() {
 }
 
 #[test]
-fn after_a_restart_there_is_a_client_again() {
+fn a_restarted_container_gets_a_new_renewer() {
     let (host, lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
     let _server = Server::start(&host, &lan, "eth0");
@@ -221,7 +221,7 @@ fn after_a_restart_there_is_a_client_again() {
 }
 
 #[test]
-fn a_vlan_of_open_vswitch_has_a_server() {
+fn dhcp_works_in_an_ovs_vlan() {
     if !needs("ovs") {
         return;
     }

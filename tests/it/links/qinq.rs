@@ -4,7 +4,7 @@ use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
 
 #[test]
-fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
+fn a_qinq_vlan_is_created_and_deleted_with_its_last_user() {
     if !needs("802.1ad") {
         return;
     }

@@ -24,7 +24,7 @@ pub fn setup_bridged_containers() -> (Host, Container, Container) {
 }
 
 #[test]
-fn a_rate_is_kept() {
+fn a_rate_limit_is_enforced() {
     if !needs("tbf") {
         return;
     }
@@ -76,7 +76,7 @@ fn a_rate_is_kept() {
 }
 
 #[test]
-fn a_rate_beyond_32_bits_is_the_kernels_too() {
+fn a_rate_beyond_32_bits_reaches_the_kernel() {
     if !needs("tbf") {
         return;
     }
@@ -124,7 +124,7 @@ fn shapes_are_listed_and_shown() {
 }
 
 #[test]
-fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
+fn check_reports_and_repairs_shaping_drift() {
     if !needs("tbf") {
         return;
     }
@@ -163,7 +163,7 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
 }
 
 #[test]
-fn a_discipline_of_somebody_elses_stays() {
+fn a_foreign_qdisc_is_left_alone() {
     if !needs("tbf") {
         return;
     }
@@ -196,7 +196,7 @@ fn a_discipline_of_somebody_elses_stays() {
 }
 
 #[test]
-fn a_shape_comes_back_with_its_link() {
+fn a_shape_is_restored_with_its_link() {
     if !needs("tbf") {
         return;
     }
@@ -222,7 +222,7 @@ fn a_shape_comes_back_with_its_link() {
 }
 
 #[test]
-fn each_end_of_a_wire_has_its_own() {
+fn each_end_of_a_veth_pair_has_its_own_shape() {
     if !needs("tbf") {
         return;
     }
@@ -265,7 +265,7 @@ fn each_end_of_a_wire_has_its_own() {
 }
 
 #[test]
-fn a_nic_that_goes_home_loses_it() {
+fn a_nic_loses_its_shape_when_it_returns_to_the_host() {
     if !needs("tbf") {
         return;
     }
@@ -282,7 +282,7 @@ fn a_nic_that_goes_home_loses_it() {
 }
 
 #[test]
-fn a_link_on_a_nic_is_shaped_as_well() {
+fn a_macvlan_can_be_shaped() {
     if !needs("macvlan") || !needs("tbf") {
         return;
     }
@@ -298,7 +298,7 @@ fn a_link_on_a_nic_is_shaped_as_well() {
 }
 
 #[test]
-fn what_takes_its_place_keeps_the_shape() {
+fn a_replaced_attachment_keeps_its_shape() {
     if !needs("tbf") {
         return;
     }
@@ -324,7 +324,7 @@ fn what_takes_its_place_keeps_the_shape() {
 }
 
 #[test]
-fn a_file_without_a_shape_clears_only_its_own_and_if_it_prunes() {
+fn apply_clears_only_its_own_shape_and_only_with_prune() {
     if !needs("tbf") {
         return;
     }

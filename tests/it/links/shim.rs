@@ -70,21 +70,21 @@ fn reaches_with_a_shim_alone(link: &str) {
 }
 
 #[test]
-fn the_host_reaches_macvlans_by_a_shim_alone() {
+fn host_reaches_macvlans_only_with_a_shim() {
     if needs("macvlan") {
         reaches_with_a_shim_alone("nic0");
     }
 }
 
 #[test]
-fn the_host_reaches_ipvlans_by_a_shim_alone() {
+fn host_reaches_ipvlans_only_with_a_shim() {
     if needs("ipvlan") {
         reaches_with_a_shim_alone("ipvlan:nic0");
     }
 }
 
 #[test]
-fn what_is_missing_of_it_is_put_back() {
+fn check_reports_and_repairs_shim_drift() {
     if !needs("macvlan") {
         return;
     }
@@ -108,7 +108,7 @@ fn what_is_missing_of_it_is_put_back() {
 }
 
 #[test]
-fn it_goes_with_the_last_container() {
+fn shim_is_removed_with_the_last_container() {
     if !needs("macvlan") {
         return;
     }
@@ -129,7 +129,7 @@ fn it_goes_with_the_last_container() {
 }
 
 #[test]
-fn one_without_records_is_collected() {
+fn gc_removes_an_unused_shim_without_records() {
     if !needs("macvlan") {
         return;
     }

@@ -18,7 +18,7 @@ fn mtu(host: &Host, link: &str) -> u64 {
 }
 
 #[test]
-fn add_makes_what_was_asked_for_and_del_removes_it() {
+fn add_creates_the_requested_tunnel_and_del_removes_it() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let before = site.host.snapshot();
@@ -99,7 +99,7 @@ fn a_repeat_changes_only_the_options_that_it_names() {
 }
 
 #[test]
-fn the_commands_of_a_dry_run_make_the_same() {
+fn dry_run_commands_create_the_same_tunnel() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     // Owner marks name the store, so create one first.
@@ -128,7 +128,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
 }
 
 #[test]
-fn the_mtu_is_what_the_way_leaves() {
+fn tunnel_mtu_is_the_underlay_mtu_minus_the_overhead() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let add = |options: &str| {
@@ -154,7 +154,7 @@ fn the_mtu_is_what_the_way_leaves() {
 }
 
 #[test]
-fn a_bridge_of_netpipes_takes_the_tunnels_mtu_and_gets_its_own_back() {
+fn netpipes_bridge_takes_the_tunnels_mtu_until_the_tunnel_is_deleted() {
     let Some(wan) = scene() else { return };
     let host = &wan.hosts[0].host;
     let netpipe = |line: &str| wan.hosts[0].netpipe(line);
@@ -180,7 +180,7 @@ fn a_bridge_of_netpipes_takes_the_tunnels_mtu_and_gets_its_own_back() {
 }
 
 #[test]
-fn ports_get_the_mtu_that_fits() {
+fn bridge_ports_get_an_mtu_that_fits_the_tunnel() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     site.netpipe("bridge add lan0 --mtu 1500").status(0);
@@ -212,7 +212,7 @@ fn ports_get_the_mtu_that_fits() {
 }
 
 #[test]
-fn a_bridge_of_somebody_elses_keeps_what_it_has() {
+fn a_foreign_bridge_keeps_its_mtu() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     site.host.sh("ip link add lan9 type bridge && ip link set lan9 mtu 1490 up");
@@ -223,7 +223,7 @@ fn a_bridge_of_somebody_elses_keeps_what_it_has() {
 }
 
 #[test]
-fn the_holder_of_a_vni_is_named() {
+fn a_vni_conflict_names_the_link_that_uses_the_vni() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let other = "tunnel add vxlan vx11 --remote 192.0.2.9 --vni 10";
@@ -263,7 +263,7 @@ fn the_holder_of_a_vni_is_named() {
 }
 
 #[test]
-fn the_holder_of_a_vni_is_found_in_a_container_too() {
+fn a_vni_conflict_names_a_link_in_a_container_too() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let blue = site.host.add_container("blue");
@@ -282,7 +282,7 @@ fn the_holder_of_a_vni_is_found_in_a_container_too() {
 }
 
 #[test]
-fn a_udp_port_that_a_program_holds_is_no_conflict_of_macs() {
+fn a_udp_port_in_use_is_not_reported_as_a_mac_conflict() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let bind = || std::net::UdpSocket::bind("0.0.0.0:4789").unwrap();
@@ -294,7 +294,7 @@ fn a_udp_port_that_a_program_holds_is_no_conflict_of_macs() {
 }
 
 #[test]
-fn others_tunnels_are_listed_and_left_alone() {
+fn foreign_tunnels_are_listed_and_left_alone() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     site.host.sh("ip link add mine type vxlan id 7 remote 192.0.2.9 dstport 4789");

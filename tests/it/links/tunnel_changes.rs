@@ -232,7 +232,7 @@ fn vlan_add_refuses_a_half_changed_tunnel() {
 }
 
 #[test]
-fn a_narrowed_tunnel_limits_an_own_mtu_like_a_new_one() {
+fn a_narrowed_tunnel_caps_an_explicit_container_mtu() {
     if !needs("vxlan") {
         return;
     }
@@ -362,7 +362,7 @@ fn a_peer_that_became_the_first_can_be_removed() {
 }
 
 #[test]
-fn an_mtu_below_1280_costs_the_bridge_no_address_and_no_guard() {
+fn an_mtu_below_1280_keeps_the_bridges_ipv6_addresses_and_accept_ra() {
     if !needs("vxlan") {
         return;
     }
@@ -440,7 +440,7 @@ fn a_repair_waits_for_a_running_change() {
 }
 
 #[test]
-fn an_unnamed_option_that_is_in_the_way_needs_exact() {
+fn dropping_an_omitted_conflicting_option_needs_exact() {
     if !needs("vxlan") {
         return;
     }

@@ -72,7 +72,7 @@ fn gre_and_geneve_shut_out_a_removed_peer() {
 }
 
 #[test]
-fn a_container_behind_another_programs_nat_does_not_pass_for_its_host() {
+fn a_container_behind_foreign_nat_cannot_spoof_its_hosts_tunnel() {
     if !needs("vxlan") || !needs("nftables") {
         return;
     }
@@ -103,7 +103,7 @@ fn a_container_behind_another_programs_nat_does_not_pass_for_its_host() {
 }
 
 #[test]
-fn the_peer_of_one_tunnel_is_a_stranger_to_another() {
+fn a_peer_of_one_tunnel_cannot_send_into_another() {
     if !needs("vxlan") || !needs("nftables") {
         return;
     }

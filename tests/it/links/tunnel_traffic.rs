@@ -36,42 +36,42 @@ fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_gretap() {
+fn gretap_joins_two_hosts_in_one_subnet() {
     if needs("gretap") {
         same_subnet("gretap", "--key 7001", false, 1500, 1458);
     }
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_gretap_without_a_key() {
+fn gretap_without_a_key_joins_two_hosts_in_one_subnet() {
     if needs("gretap") {
         same_subnet("gretap", "", false, 1400, 1362);
     }
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_gretap_over_ipv6() {
+fn gretap_over_ipv6_joins_two_hosts_in_one_subnet() {
     if needs("ip6gretap") {
         same_subnet("gretap", "--key 4294967295", true, 1500, 1438);
     }
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_ip6gretap() {
+fn ip6gretap_joins_two_hosts_in_one_subnet() {
     if needs("ip6gretap") {
         same_subnet("ip6gretap", "", true, 1400, 1342);
     }
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_geneve() {
+fn geneve_joins_two_hosts_in_one_subnet() {
     if needs("geneve") {
         same_subnet("geneve", "--vni 10", false, 1500, 1450);
     }
 }
 
 #[test]
-fn two_hosts_in_the_same_subnet_by_geneve_over_ipv6() {
+fn geneve_over_ipv6_joins_two_hosts_in_one_subnet() {
     if needs("geneve") {
         same_subnet("geneve", "--vni 10 --port 6082", true, 1500, 1430);
     }
@@ -165,14 +165,14 @@ fn join(
 }
 
 #[test]
-fn hosts_with_a_subnet_each_by_routes_over_gre() {
+fn gre_routes_between_the_subnets_of_hosts() {
     if needs("gre") {
         subnet_each(false, "", 1476);
     }
 }
 
 #[test]
-fn hosts_with_a_subnet_each_by_routes_over_gre_over_ipv6() {
+fn gre_over_ipv6_routes_between_the_subnets_of_hosts() {
     if needs("ip6gre") {
         subnet_each(true, "--key 5", 1452);
     }
@@ -237,21 +237,21 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
 }
 
 #[test]
-fn tenants_with_a_gre_key_and_a_vlan_each() {
+fn gre_keys_and_vlans_keep_tenants_apart() {
     if needs("gretap") && needs("vlan_filtering") {
         tenants("gretap", "--key", false, 1458);
     }
 }
 
 #[test]
-fn tenants_with_a_gre_key_and_a_vlan_each_over_ipv6() {
+fn gre_keys_and_vlans_keep_tenants_apart_over_ipv6() {
     if needs("ip6gretap") && needs("vlan_filtering") {
         tenants("gretap", "--key", true, 1438);
     }
 }
 
 #[test]
-fn tenants_with_a_vni_and_a_vlan_each() {
+fn vnis_and_vlans_keep_tenants_apart() {
     if needs("vxlan") && needs("vlan_filtering") {
         tenants("vxlan", "--vni", false, 1450);
     }

@@ -14,7 +14,7 @@ fn add(site: &WanHost) {
 }
 
 #[test]
-fn what_is_damaged_is_told_and_repaired() {
+fn check_reports_and_repairs_tunnel_drift() {
     if !needs("vxlan") {
         return;
     }
@@ -52,7 +52,7 @@ fn what_is_damaged_is_told_and_repaired() {
 }
 
 #[test]
-fn add_makes_again_what_is_missing() {
+fn add_recreates_a_missing_tunnel() {
     if !needs("vxlan") {
         return;
     }
@@ -72,7 +72,7 @@ fn add_makes_again_what_is_missing() {
 }
 
 #[test]
-fn a_boot_leaves_the_records_and_a_repair_makes_the_links() {
+fn records_survive_a_reboot_and_repair_recreates_the_links() {
     if !needs("vxlan") {
         return;
     }
@@ -133,7 +133,7 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
 }
 
 #[test]
-fn a_record_that_cannot_be_read_hides_no_other() {
+fn a_corrupt_record_does_not_hide_the_others() {
     if !needs("vxlan") {
         return;
     }

@@ -27,7 +27,7 @@ fn is_connected(blue: &Container, red: &Container) {
 }
 
 #[test]
-fn a_wire_joins_two_containers() {
+fn a_veth_pair_joins_two_containers() {
     let (host, blue, red) = scene();
     let before = host.snapshot();
     host.netpipe(format!("{WIRE} --dry-run"))
@@ -89,7 +89,7 @@ fn both_ends_are_listed_and_shown() {
 }
 
 #[test]
-fn names_macs_and_mtu_of_both_ends_are_as_asked() {
+fn names_macs_and_mtu_of_both_ends_are_configurable() {
     let (host, blue, red) = scene();
     host.netpipe(
         "attach netns:blue veth:netns:red 10.0.0.1/30@10.0.0.2 -i left0 --peer-ifname right0 \
@@ -122,7 +122,7 @@ fn names_macs_and_mtu_of_both_ends_are_as_asked() {
 }
 
 #[test]
-fn wires_have_addresses_of_their_own() {
+fn each_veth_pair_has_its_own_address_space() {
     let (host, blue, red) = scene();
     let (green, white) = (host.add_container("green"), host.add_container("white"));
     host.netpipe(WIRE).status(0);
@@ -155,7 +155,7 @@ fn wires_have_addresses_of_their_own() {
 }
 
 #[test]
-fn a_wire_is_detached_by_either_end() {
+fn a_veth_pair_is_detached_from_either_end() {
     let (host, blue, red) = scene();
     let before = host.snapshot();
     for command in [
@@ -187,7 +187,7 @@ fn a_wire_is_detached_by_either_end() {
 }
 
 #[test]
-fn what_somebody_changed_is_repaired() {
+fn check_reports_and_repairs_drift_at_the_peer_end() {
     let (host, blue, red) = scene();
     host.netpipe(WIRE).status(0);
     let good = host.snapshot();
@@ -212,7 +212,7 @@ fn what_somebody_changed_is_repaired() {
 }
 
 #[test]
-fn a_container_that_comes_back_is_wired_again() {
+fn repair_reconnects_a_restarted_container() {
     let (host, _blue, red) = scene();
     host.netpipe(WIRE).status(0);
     host.remove_container(red);
@@ -233,7 +233,7 @@ fn a_container_that_comes_back_is_wired_again() {
 }
 
 #[test]
-fn a_wire_goes_with_either_container() {
+fn gc_removes_a_veth_pair_when_either_container_is_removed() {
     for gone in ["blue", "red"] {
         let (host, blue, red) = scene();
         host.netpipe(WIRE).status(0);
@@ -248,7 +248,7 @@ fn a_wire_goes_with_either_container() {
 }
 
 #[test]
-fn a_namespace_that_only_lost_its_name_loses_the_wire_too() {
+fn gc_removes_the_veth_pair_of_a_namespace_that_lost_its_name() {
     let (host, blue, red) = scene();
     host.netpipe(WIRE).status(0);
     // This value keeps the namespace alive.
@@ -260,7 +260,7 @@ fn a_namespace_that_only_lost_its_name_loses_the_wire_too() {
 }
 
 #[test]
-fn wires_in_opposite_directions_do_not_wait_for_each_other() {
+fn concurrent_attaches_in_opposite_directions_do_not_deadlock() {
     let (host, blue, red) = scene();
     for round in 0..4 {
         thread::scope(|scope| {
@@ -291,7 +291,7 @@ fn wires_in_opposite_directions_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn a_wire_replaces_and_is_replaced() {
+fn a_veth_pair_replaces_and_is_replaced() {
     let (host, blue, red) = scene();
     host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1").status(0);
     host.netpipe(format!("{WIRE} -i eth1")).status(3).stderr_has("pass --exact");
@@ -313,7 +313,7 @@ fn a_wire_replaces_and_is_replaced() {
 }
 
 #[test]
-fn the_far_end_keeps_its_name_while_its_container_is_away() {
+fn peer_ifname_stays_reserved_while_the_peer_end_is_missing() {
     let (host, _blue, red) = scene();
     host.netpipe(WIRE).status(0);
     host.remove_container(red);
@@ -328,7 +328,7 @@ fn the_far_end_keeps_its_name_while_its_container_is_away() {
 }
 
 #[test]
-fn settings_of_the_far_end_come_back() {
+fn detach_restores_the_peers_sysctls() {
     let (host, _blue, red) = scene();
     red.sh("sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.lo.disable_ipv6=1 \
             net.ipv6.conf.default.disable_ipv6=1");
@@ -340,7 +340,7 @@ fn settings_of_the_far_end_come_back() {
 }
 
 #[test]
-fn settings_of_a_target_that_others_need_too_come_back_with_the_last_one() {
+fn shared_sysctls_are_restored_by_the_last_detach() {
     let (host, blue, red) = scene();
     let _green = host.add_container("green");
     let off = "sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.lo.disable_ipv6=1 \
@@ -368,7 +368,7 @@ fn settings_of_a_target_that_others_need_too_come_back_with_the_last_one() {
 }
 
 #[test]
-fn a_dry_run_shows_what_the_far_end_gets_back() {
+fn dry_run_of_detach_shows_the_peers_restored_sysctls() {
     let (host, _blue, red) = scene();
     red.sh("echo 1 >/proc/sys/net/ipv6/conf/lo/disable_ipv6");
     host.netpipe(WIRE).status(0);
@@ -383,7 +383,7 @@ fn a_dry_run_shows_what_the_far_end_gets_back() {
 }
 
 #[test]
-fn a_name_that_the_far_end_of_a_wire_has_is_netpipes() {
+fn attach_refuses_the_ifname_of_a_veth_pairs_peer_end() {
     let (host, _blue, _red) = scene();
     host.netpipe(format!("{WIRE} -i eth1 --peer-ifname eth2")).status(0);
     host.add_container("green");

@@ -23,7 +23,7 @@ fn vlans(host: &Host, port: &str) -> String {
 }
 
 #[test]
-fn a_kernel_without_them_says_so_and_nothing_changes() {
+fn a_kernel_without_vlan_filtering_is_reported_and_nothing_changes() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
     if !needs_no("vlan_filtering") {
@@ -45,7 +45,7 @@ fn a_kernel_without_them_says_so_and_nothing_changes() {
 }
 
 #[test]
-fn a_bridge_is_made_that_tells_them_apart() {
+fn bridge_add_creates_a_vlan_filtering_bridge() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -74,7 +74,7 @@ fn a_bridge_is_made_that_tells_them_apart() {
 }
 
 #[test]
-fn turned_on_later_it_cuts_nobody_off() {
+fn enabling_filtering_later_keeps_ports_connected() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -123,7 +123,7 @@ fn a_port_that_would_be_cut_off_is_named() {
 }
 
 #[test]
-fn add_and_del_do_what_they_say_and_once() {
+fn add_and_del_change_vlans_and_are_idempotent() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -164,7 +164,7 @@ fn add_and_del_do_what_they_say_and_once() {
 }
 
 #[test]
-fn no_trait_is_taken_away_without_being_asked() {
+fn add_does_not_silently_drop_the_untagged_flag() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -180,7 +180,7 @@ fn no_trait_is_taken_away_without_being_asked() {
 }
 
 #[test]
-fn the_host_itself_is_in_vlans_too() {
+fn vlans_can_be_added_to_the_bridge_itself() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -198,7 +198,7 @@ fn the_host_itself_is_in_vlans_too() {
 }
 
 #[test]
-fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
+fn a_foreign_bridge_gets_only_explicitly_requested_changes() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -225,7 +225,7 @@ fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
 }
 
 #[test]
-fn list_tells_who_is_where() {
+fn list_shows_the_vlans_of_each_port() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -265,7 +265,7 @@ fn list_tells_who_is_where() {
 }
 
 #[test]
-fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
+fn first_vlan_enables_filtering_on_netpipes_bridge() {
     if !needs("vlan_filtering") {
         return;
     }

@@ -48,21 +48,21 @@ fn assert_addresses_are_unique(wan: &Wan, bridge: &str, tunnel: &str) {
 }
 
 #[test]
-fn in_a_gre_trunk() {
+fn addresses_are_unique_across_a_gre_trunk() {
     if needs("vlan_filtering") && needs("gretap") {
         assert_addresses_are_unique(&Wan::new(2, 1500), "br0", "gretap wan --trunk 10,20");
     }
 }
 
 #[test]
-fn in_an_access_tunnel() {
+fn addresses_are_unique_across_an_access_tunnel() {
     if needs("vlan_filtering") && needs("vxlan") {
         assert_addresses_are_unique(&Wan::new(2, 1500), "br0", "vxlan wan --vni 7 --vlan 10");
     }
 }
 
 #[test]
-fn on_open_vswitch() {
+fn addresses_are_unique_across_an_ovs_trunk() {
     let wan = setup_two_ovs_hosts();
     assert_addresses_are_unique(&wan, "ovs0", "vxlan wan --vni 7 --trunk 10,20");
 

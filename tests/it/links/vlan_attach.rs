@@ -20,7 +20,7 @@ fn filters(host: &Host, bridge: &str) -> bool {
 }
 
 #[test]
-fn a_kernel_without_them_says_so_and_nothing_is_left() {
+fn a_kernel_without_vlan_filtering_is_reported_and_nothing_is_left() {
     if !needs_no("vlan_filtering") {
         return;
     }
@@ -52,7 +52,7 @@ fn a_named_trunk_replaces_the_list() {
 }
 
 #[test]
-fn an_access_port_comes_and_goes() {
+fn an_access_port_is_attached_and_detached() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -134,7 +134,7 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
 }
 
 #[test]
-fn a_port_without_any_is_in_the_default_one() {
+fn a_port_without_a_vlan_is_in_the_default_vlan() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -154,7 +154,7 @@ fn a_port_without_any_is_in_the_default_one() {
 }
 
 #[test]
-fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
+fn first_vlan_attach_enables_filtering_and_keeps_others_connected() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -173,7 +173,7 @@ fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
 }
 
 #[test]
-fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
+fn filtering_on_a_foreign_bridge_needs_the_flag_and_is_undone_on_detach() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -211,7 +211,7 @@ fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
 }
 
 #[test]
-fn one_of_somebody_elses_that_is_used_otherwise_stays_on() {
+fn filtering_stays_on_for_a_foreign_bridge_with_other_vlan_users() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -236,7 +236,7 @@ fn one_of_somebody_elses_that_is_used_otherwise_stays_on() {
 }
 
 #[test]
-fn drift_is_told_and_mended() {
+fn check_reports_and_repairs_drift() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -273,7 +273,7 @@ fn drift_is_told_and_mended() {
 }
 
 #[test]
-fn in_a_batch_and_collected() {
+fn batch_attaches_vlan_ports_and_gc_removes_them() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -295,7 +295,7 @@ fn in_a_batch_and_collected() {
 }
 
 #[test]
-fn a_network_that_is_a_vlan() {
+fn attach_to_a_vlan_network_creates_an_access_port() {
     if !needs("vlan_filtering") {
         return;
     }

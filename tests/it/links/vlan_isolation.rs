@@ -107,7 +107,7 @@ fn at_once(red: &Tenant, blue: &Tenant) {
 }
 
 #[test]
-fn on_one_bridge() {
+fn vlans_are_isolated_on_one_bridge() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -170,7 +170,7 @@ fn wired(options: &str, vlans: &str) -> [Host; 2] {
 }
 
 #[test]
-fn across_two_hosts_over_a_trunk() {
+fn vlans_are_isolated_across_two_hosts_over_a_trunk() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -206,7 +206,7 @@ fn across_two_hosts_over_a_trunk() {
 }
 
 #[test]
-fn in_vlans_that_have_vlans_in_them() {
+fn vlans_are_isolated_with_802_1ad() {
     if !needs("vlan_filtering") {
         return;
     }

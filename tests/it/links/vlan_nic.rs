@@ -18,7 +18,7 @@ fn trunk() -> (Host, Container, Container) {
 }
 
 #[test]
-fn a_vlan_is_made_and_goes_with_its_last_user() {
+fn a_vlan_link_is_created_and_deleted_with_its_last_user() {
     if !needs("vlan") {
         return;
     }
@@ -50,7 +50,7 @@ fn a_vlan_is_made_and_goes_with_its_last_user() {
 }
 
 #[test]
-fn one_that_is_there_is_used_and_stays() {
+fn an_existing_vlan_link_is_used_and_kept() {
     if !needs("vlan") {
         return;
     }
@@ -67,7 +67,7 @@ fn one_that_is_there_is_used_and_stays() {
 }
 
 #[test]
-fn a_name_that_is_something_else_is_told() {
+fn a_conflicting_link_with_the_vlans_name_is_reported() {
     if !needs("vlan") {
         return;
     }
@@ -118,7 +118,7 @@ fn a_nic_with_a_long_name_has_vlans_too() {
 }
 
 #[test]
-fn what_is_missing_is_put_back() {
+fn repair_restores_a_missing_or_down_vlan_link() {
     if !needs("vlan") {
         return;
     }
@@ -158,7 +158,7 @@ fn ipvlans_and_the_host_use_a_vlan_too() {
 }
 
 #[test]
-fn it_goes_when_its_containers_are_gone() {
+fn gc_removes_the_vlan_link_with_its_last_container() {
     if !needs("vlan") {
         return;
     }
@@ -177,7 +177,7 @@ fn it_goes_when_its_containers_are_gone() {
 }
 
 #[test]
-fn vlans_of_one_wire_never_see_each_other() {
+fn vlans_of_one_nic_are_isolated() {
     if !needs("vlan") {
         return;
     }
@@ -230,7 +230,7 @@ fn vlans_of_one_wire_never_see_each_other() {
 }
 
 #[test]
-fn a_kernel_without_vlans_says_so() {
+fn a_kernel_without_vlans_is_reported() {
     if !needs_no("vlan") {
         return;
     }
@@ -245,7 +245,7 @@ fn a_kernel_without_vlans_says_so() {
 }
 
 #[test]
-fn two_at_once_make_one_vlan() {
+fn concurrent_attaches_create_one_vlan_link() {
     if !needs("vlan") {
         return;
     }

@@ -98,7 +98,7 @@ fn vlans_without_a_record_are_never_removed() {
 }
 
 #[test]
-fn filtering_is_turned_on_and_off_without_raising_another_programs_bridge() {
+fn toggling_filtering_does_not_bring_up_a_foreign_bridge() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -116,7 +116,7 @@ fn filtering_is_turned_on_and_off_without_raising_another_programs_bridge() {
 }
 
 #[test]
-fn the_record_goes_with_the_port() {
+fn vlan_record_is_deleted_with_its_port() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -193,7 +193,7 @@ fn a_new_pvid_takes_the_port_out_of_the_old_one() {
 }
 
 #[test]
-fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
+fn suggested_commands_record_vlans_that_no_other_port_inherits() {
     if !needs("vlan_filtering") || !needs("gretap") {
         return;
     }
@@ -218,7 +218,7 @@ fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
 }
 
 #[test]
-fn the_vlans_of_an_automatic_bridge_go_with_it() {
+fn vlans_of_an_automatic_bridge_are_deleted_with_it() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }

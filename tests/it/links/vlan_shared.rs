@@ -19,7 +19,7 @@ fn trunk() -> (Host, Container) {
 }
 
 #[test]
-fn one_that_another_store_uses_stays_until_it_does_not() {
+fn a_vlan_link_stays_while_another_store_uses_it() {
     if !needs("vlan") {
         return;
     }
@@ -40,7 +40,7 @@ fn one_that_another_store_uses_stays_until_it_does_not() {
 }
 
 #[test]
-fn one_that_somebody_elses_container_is_on_stays() {
+fn a_vlan_link_stays_while_a_foreign_container_uses_it() {
     if !needs("vlan") {
         return;
     }

@@ -31,7 +31,7 @@ fn await_large_pings(from: &Container, number: u8) {
 }
 
 #[test]
-fn the_table_follows_the_ports_and_goes_with_the_last() {
+fn nft_table_follows_the_ports_and_is_deleted_with_the_last_one() {
     if !needs("vlan_filtering") || !needs("vxlan") {
         return;
     }
@@ -116,7 +116,7 @@ fn the_agent_restores_the_table_and_adds_foreign_ports() {
 }
 
 #[test]
-fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
+fn with_docker_vlans_pass_fragments_and_host_firewall_rules_still_apply() {
     if !["vlan_filtering", "gretap", "br_netfilter"].into_iter().all(needs) {
         return;
     }

@@ -131,17 +131,17 @@ fn group(group: &str, mtu: u32) {
 }
 
 #[test]
-fn a_group_joins_hosts_over_ipv4() {
+fn a_multicast_group_joins_hosts_over_ipv4() {
     group("239.1.1.1", 1450);
 }
 
 #[test]
-fn a_group_joins_hosts_over_ipv6() {
+fn a_multicast_group_joins_hosts_over_ipv6() {
     group("ff05::100", 1430);
 }
 
 #[test]
-fn learning_is_as_asked_for() {
+fn mac_learning_follows_the_no_learning_option() {
     if !needs("vxlan") {
         return;
     }

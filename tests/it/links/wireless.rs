@@ -69,7 +69,7 @@ fn a_wireless_nic_moves_with_its_radio() {
 }
 
 #[test]
-fn the_other_interfaces_of_a_radio_go_along() {
+fn other_interfaces_of_a_radio_move_with_it() {
     if !needs("spare_cards") {
         return;
     }
@@ -95,7 +95,7 @@ fn the_other_interfaces_of_a_radio_go_along() {
 }
 
 #[test]
-fn a_radio_comes_home_when_its_namespace_dies() {
+fn a_radio_returns_to_the_host_when_its_namespace_dies() {
     if !needs("spare_cards") {
         return;
     }

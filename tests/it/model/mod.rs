@@ -30,17 +30,17 @@ const STEPS: usize = 40;
 const SHRINKING: Duration = Duration::from_mins(3);
 
 #[test]
-fn commands_and_plugins_keep_their_promises() {
+fn random_commands_and_plugin_calls_match_the_model() {
     try_seeds(3, choose::random_step_without_engine, ModelFixture::without_engine);
 }
 
 #[test]
-fn so_do_tenants_and_their_ports() {
+fn random_tenant_and_port_changes_match_the_model() {
     try_seeds(2, served::random_step, ModelFixture::with_tenants);
 }
 
 #[test]
-fn so_they_do_beside_docker_and_the_agent() {
+fn random_commands_match_the_model_beside_docker_and_the_agent() {
     try_seeds(1, choose::random_step_with_docker, ModelFixture::with_docker);
 }
 
@@ -117,7 +117,7 @@ pub fn shrink_failing_steps<T: Clone>(
 }
 
 #[test]
-fn shrinking_leaves_only_what_the_failure_needs() {
+fn shrinking_keeps_only_the_steps_that_cause_the_failure() {
     let fails = |items: &[u32]| [3, 17, 38].iter().all(|item| items.contains(item));
     assert_eq!(shrink_failing_steps((0..40).collect(), fails), [3, 17, 38]);
 }

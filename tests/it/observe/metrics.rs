@@ -13,7 +13,7 @@ use crate::support::poll::until_within;
 use crate::support::{Host, TestCommand};
 
 #[test]
-fn of_netpipe_itself() {
+fn metrics_report_netpipes_own_state() {
     let host = Host::new();
     host.netpipe("bridge add br0 --address 10.0.0.1/29").status(0);
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/29").status(0);
@@ -70,7 +70,7 @@ fn series(answer: &Value, job: &str) -> BTreeMap<String, f64> {
 
 /// Prometheus scrapes both, so that dashboards for cAdvisor are known to show the same.
 #[test]
-fn of_cadvisor() {
+fn cadvisor_metrics_match_real_cadvisor() {
     let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
@@ -195,7 +195,7 @@ fn is_near(labels: &str, own: f64, theirs: f64) -> bool {
 }
 
 #[test]
-fn of_the_dashboard() {
+fn every_metric_used_by_the_dashboard_is_exported() {
     let engine = Engine::docker();
     let _web = engine.run("--network none");
     let lan = DhcpLan::new();

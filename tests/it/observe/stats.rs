@@ -60,18 +60,18 @@ fn of_an_engine(engine: &Engine, net: u8) {
 }
 
 #[test]
-fn of_docker() {
+fn stats_measures_docker_containers() {
     of_an_engine(&Engine::docker(), 77);
 }
 
 #[test]
-fn of_podman() {
+fn stats_measures_podman_containers() {
     of_an_engine(&Engine::podman(), 78);
 }
 
 /// Without an engine, containers are known only by their cgroups.
 #[test]
-fn of_namespaces() {
+fn stats_lists_namespaces_without_an_engine() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -88,7 +88,7 @@ fn of_namespaces() {
 }
 
 #[test]
-fn saved_lists_of_many_containers_hide_no_change() {
+fn cached_container_list_hides_no_state_change() {
     let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
@@ -118,7 +118,7 @@ fn saved_lists_of_many_containers_hide_no_change() {
 }
 
 #[test]
-fn it_is_told_again_and_again() {
+fn stats_watch_prints_repeated_updates() {
     let host = Host::new();
     host.add_container("blue");
     let watch = LoggingProcess::start(host.command("stats --watch=1 --json"));
@@ -177,7 +177,7 @@ fn a_container_in_a_pod_is_measured() {
 }
 
 #[test]
-fn of_a_group_as_lxc_names_it() {
+fn stats_measures_an_lxc_cgroup() {
     let host = Host::new();
     let name = format!("stats-{}", std::process::id());
     // Version 1 has a hierarchy by which containers are found, and one that counts processor time.

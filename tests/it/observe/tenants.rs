@@ -45,7 +45,7 @@ fn one(all: &Value, field: &str, value: &str) -> Value {
 }
 
 #[test]
-fn in_lists_and_numbers() {
+fn tenants_appear_in_list_stats_metrics_and_graph() {
     let host = site();
     let list = |args: &str| host.netpipe(format!("list {args}")).status(0);
     let web = one(&list("--json").json(), "target", "netns:web");
@@ -158,7 +158,7 @@ fn listen(host: &Host, name: &str) -> TcpListener {
 }
 
 #[test]
-fn open_ways_are_traced() {
+fn trace_follows_open_paths() {
     let host = site();
     // New links take a while before they pass IPv6.
     assert!(host.get_container("web").eventually_reaches("fd01::6"));
@@ -193,7 +193,7 @@ fn open_ways_are_traced() {
 }
 
 #[test]
-fn closed_ways_are_explained() {
+fn trace_explains_blocked_paths() {
     let host = site();
     let apart = "tenants are kept apart";
     ends(&host, "netns:api netns:twin", apart).stdout_has("10.1.0.5 is the address of `netns:web`");

@@ -7,7 +7,7 @@ use crate::docker::engine::Engine;
 use crate::support::{Host, TestCommand};
 
 #[test]
-fn it_draws_and_leaves() {
+fn top_draws_its_screen_and_quits() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
@@ -56,7 +56,7 @@ fn a_new_container_appears_without_any_change_of_links() {
 }
 
 #[test]
-fn it_ends_with_its_terminal() {
+fn top_exits_when_its_terminal_closes() {
     let host = Host::new();
     let script = format!(
         "cd {}; mkfifo keys; exec 3<>keys

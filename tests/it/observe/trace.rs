@@ -62,7 +62,7 @@ impl Site {
 const MAC: &str = "ip -o link show eth1 | sed 's/.*ether //;s/ .*//'";
 
 #[test]
-fn in_another_subnet() {
+fn trace_reports_different_subnets() {
     let site = Site::new();
     site.host.add_container("d");
     site.host.netpipe("attach netns:d br0 10.0.9.8/24").status(0);
@@ -73,7 +73,7 @@ fn in_another_subnet() {
 }
 
 #[test]
-fn on_one_bridge() {
+fn trace_reports_faults_between_containers_on_one_bridge() {
     let site = Site::new();
     site.reaches("netns:b");
     let (a, b, c) = (&site.a, &site.b, &site.c);
@@ -137,7 +137,7 @@ fn on_one_bridge() {
 }
 
 #[test]
-fn only_a_bridge_without_strangers_shortens_the_wait_for_a_second_owner() {
+fn duplicate_address_wait_is_short_only_without_foreign_ports() {
     let site = Site::new();
     // The longest poll that timed out, in milliseconds.
     let longest_wait = || -> u32 {
@@ -155,7 +155,7 @@ fn only_a_bridge_without_strangers_shortens_the_wait_for_a_second_owner() {
 }
 
 #[test]
-fn at_a_port_of_the_bridge() {
+fn trace_reports_a_port_that_stp_keeps_from_forwarding() {
     let site = Site::new();
     // The spanning tree listens for a while before a port forwards.
     let tree = |on: u8| format!("ip link set br0 type bridge stp_state {on}");
@@ -171,7 +171,7 @@ fn at_a_port_of_the_bridge() {
 }
 
 #[test]
-fn in_another_vlan() {
+fn trace_reports_different_vlans() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -186,7 +186,7 @@ fn in_another_vlan() {
 }
 
 #[test]
-fn in_the_hosts_firewall() {
+fn trace_reports_drops_in_the_hosts_firewall() {
     if !needs("br_netfilter") {
         return;
     }
@@ -217,7 +217,7 @@ fn in_the_hosts_firewall() {
 }
 
 #[test]
-fn where_the_host_routes() {
+fn trace_reports_faults_in_the_hosts_routing() {
     let site = Site::new();
     site.reaches("netns:c");
     site.host.netpipe("trace netns:a netns:c").status(0).stdout_has("routed from br0 to br1");
@@ -247,7 +247,7 @@ fn where_the_host_routes() {
 }
 
 #[test]
-fn in_a_tunnel() {
+fn trace_reports_faults_in_a_tunnel() {
     let wan = Wan::new(2, 1500);
     let [one, two] = &wan.hosts[..] else { panic!() };
     // Both hosts share the store of the first.
@@ -295,7 +295,7 @@ fn follow(host: &Host, run: &RunOutput) {
 }
 
 #[test]
-fn on_the_way_out_of_the_host() {
+fn trace_reports_faults_on_the_outbound_path() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     host.add_container("a");
@@ -325,7 +325,7 @@ fn on_the_way_out_of_the_host() {
 }
 
 #[test]
-fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
+fn first_hint_gives_a_bridge_outbound_access() {
     if !needs("nftables") {
         return;
     }
@@ -360,7 +360,7 @@ fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
 }
 
 #[test]
-fn a_hint_with_a_route_says_how_to_keep_it() {
+fn route_hint_says_how_to_make_the_route_permanent() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     let _container = host.add_container("a");
@@ -396,7 +396,7 @@ fn nat_is_not_advised_if_it_would_harm_a_neighbour() {
 }
 
 #[test]
-fn between_tenants_with_one_address() {
+fn trace_distinguishes_networks_that_share_an_address() {
     let host = Host::new();
     for (name, bridge, last) in [("a", 1, 2), ("b", 2, 2), ("c", 2, 3), ("d", 1, 4)] {
         host.add_container(name);
@@ -415,7 +415,7 @@ fn between_tenants_with_one_address() {
 }
 
 #[test]
-fn in_open_vswitch() {
+fn trace_reports_different_vlans_on_open_vswitch() {
     let host = Host::new();
     host.start_ovs();
     for (name, vlan) in [("a", 10), ("b", 20)] {
@@ -434,7 +434,7 @@ fn in_open_vswitch() {
 }
 
 #[test]
-fn in_a_tunnel_without_the_peer_or_the_port() {
+fn trace_reports_a_missing_tunnel_peer_or_blocked_udp_port() {
     let wan = Wan::new(2, 1500);
     let [one, two] = &wan.hosts[..] else { panic!() };
     let netpipe = |nth: usize, line: &str| {
@@ -461,7 +461,7 @@ fn in_a_tunnel_without_the_peer_or_the_port() {
 }
 
 #[test]
-fn between_two_networks_of_docker() {
+fn trace_reports_dockers_isolation_between_networks() {
     let engine = Engine::docker();
     let host = engine.host();
     let names = ["one", "two"].map(|name| format!("trace-{name}-{}", std::process::id()));

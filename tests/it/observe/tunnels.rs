@@ -118,7 +118,7 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
 }
 
 #[test]
-fn a_tunnel_to_nobody_is_a_problem_and_a_peer_that_drops_pings_is_none() {
+fn absent_remote_is_a_problem_but_a_peer_that_drops_pings_is_not() {
     let site = Tunnelled::new(2, false);
     site.guest(1, "a", "br0");
     // Nobody has these addresses, in the host's LAN and behind its router.
@@ -179,7 +179,7 @@ fn a_routed_peer_is_a_problem_only_once_nothing_behind_it_answers() {
 }
 
 #[test]
-fn a_routed_peer_of_a_mesh_is_missed_although_another_answers() {
+fn lost_routed_mesh_peer_is_reported_although_another_responds() {
     let site = Tunnelled::new(3, false);
     site.guest(1, "a", "br0");
     site.tunnel(3, 1, "vxlan wan --vni 7 --bridge br0");
@@ -190,7 +190,7 @@ fn a_routed_peer_of_a_mesh_is_missed_although_another_answers() {
 }
 
 #[test]
-fn a_routed_peer_is_asked_although_another_is_busy() {
+fn quiet_routed_peer_is_probed_although_another_is_busy() {
     if !needs("nftables") {
         return;
     }
@@ -220,7 +220,7 @@ fn a_routed_peer_is_asked_although_another_is_busy() {
 }
 
 #[test]
-fn a_routed_peer_of_gre_is_asked_through_the_tunnel() {
+fn routed_gre_peer_is_probed_through_the_tunnel() {
     if !needs("gre") {
         return;
     }
@@ -235,7 +235,7 @@ fn a_routed_peer_of_gre_is_asked_through_the_tunnel() {
 }
 
 #[test]
-fn a_routed_peer_of_open_vswitch_is_missed_although_the_lan_answers() {
+fn lost_routed_ovs_peer_is_reported_although_the_lan_responds() {
     let site = Tunnelled::new(2, false);
     let host = &site.wan.hosts[0].host;
     host.start_ovs();
@@ -250,7 +250,7 @@ fn a_routed_peer_of_open_vswitch_is_missed_although_the_lan_answers() {
 }
 
 #[test]
-fn bridge_names_and_silent_containers_are_only_warnings() {
+fn differing_bridge_names_and_silent_containers_are_only_warnings() {
     let site = Tunnelled::new(2, true);
     for (from, to) in PAIR {
         site.guest(from, "a", &format!("br{from}"));
@@ -269,7 +269,7 @@ fn bridge_names_and_silent_containers_are_only_warnings() {
 }
 
 #[test]
-fn tenants_with_one_subnet_are_told_apart_and_swapped_keys_are_named() {
+fn networks_sharing_a_subnet_are_distinguished_and_swapped_keys_reported() {
     let site = Tunnelled::new(2, true);
     for (name, vni) in [("a", 1), ("b", 2)] {
         for (from, to) in PAIR {
@@ -291,7 +291,7 @@ fn tenants_with_one_subnet_are_told_apart_and_swapped_keys_are_named() {
 }
 
 #[test]
-fn a_star_is_well_and_a_triangle_is_a_loop() {
+fn star_of_tunnels_is_healthy_and_a_triangle_is_a_loop() {
     let site = Tunnelled::new(3, true);
     let options = |from, to| format!("vxlan to{to} --vni {} --bridge br0", from + to);
     (1..=3).for_each(|nth| site.guest(nth, "a", "br0"));
@@ -323,7 +323,7 @@ fn a_star_is_well_and_a_triangle_is_a_loop() {
 }
 
 #[test]
-fn without_a_store_only_what_packets_prove_is_told() {
+fn without_a_shared_store_status_reports_only_probe_results() {
     if !needs("gretap") || !needs("ip6gretap") {
         return;
     }
@@ -368,7 +368,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
 }
 
 #[test]
-fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
+fn trunk_that_lacks_a_vlan_or_its_record_is_reported() {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }
@@ -405,7 +405,7 @@ fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
 }
 
 #[test]
-fn a_vlans_only_tunnel_that_the_spanning_tree_blocks_is_named() {
+fn status_reports_stp_blocking_a_vlans_only_tunnel() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -427,7 +427,7 @@ fn a_vlans_only_tunnel_that_the_spanning_tree_blocks_is_named() {
 }
 
 #[test]
-fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
+fn key_mismatches_and_loops_are_detected_on_open_vswitch() {
     if !needs("openvswitch") || !needs("gretap") {
         return;
     }

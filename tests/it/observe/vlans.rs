@@ -59,7 +59,7 @@ fn a_vlan_that_the_uplink_lacks_is_a_problem_unless_it_stays_on_the_host() {
 }
 
 #[test]
-fn a_vlan_that_an_interface_takes_is_a_problem() {
+fn vlan_captured_by_a_subinterface_of_the_uplink_is_a_problem() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }

@@ -54,7 +54,7 @@ impl<'h> FakeCniRuntime<'h> {
 }
 
 #[test]
-fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
+fn cni_add_connects_a_container_until_del() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
@@ -94,7 +94,7 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
 }
 
 #[test]
-fn a_container_that_was_not_disconnected_gets_its_address_back() {
+fn add_without_a_prior_del_reuses_the_containers_address() {
     let host = Host::new();
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
     let lan = FakeCniRuntime::new(&host, &json!({ "network": "lab" }));
@@ -116,7 +116,7 @@ fn a_container_that_was_not_disconnected_gets_its_address_back() {
 }
 
 #[test]
-fn other_plugins_give_addresses_or_come_next() {
+fn netpipe_works_with_other_ipam_and_chained_plugins() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let given = json!({
@@ -146,7 +146,7 @@ fn other_plugins_give_addresses_or_come_next() {
 }
 
 #[test]
-fn the_reference_plugins_get_addresses_that_nobody_has() {
+fn reference_plugins_get_unused_addresses_from_netpipes_ipam() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("network add lab --bridge br4 --subnet 10.4.0.0/24 --gateway 10.4.0.1").status(0);
@@ -174,7 +174,7 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
 }
 
 #[test]
-fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
+fn ipam_plugin_avoids_addresses_used_by_the_host_or_the_lan() {
     let host = Host::new();
     crate::support::fixtures::create_lan(&host);
     let blue = host.add_container("blue");
@@ -196,7 +196,7 @@ fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
 }
 
 #[test]
-fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
+fn address_of_a_cni_container_cannot_be_reused_or_released() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.add_container("red");
@@ -272,7 +272,7 @@ fn bad_calls_are_refused_with_cnis_codes() {
 
 /// Kubernetes may clean up after a pod when the next one of its name is already running.
 #[test]
-fn a_late_end_does_not_disconnect_the_next_pod() {
+fn late_del_does_not_disconnect_the_next_pod() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let options = json!({ "bridge": "br0", "address": "10.0.0.5/24" });
@@ -302,7 +302,7 @@ fn the_result_names_the_agent_as_dns_server() {
 }
 
 #[test]
-fn a_lease_outlasts_a_power_cut_while_its_server_is_away() {
+fn lease_survives_a_power_cut_while_the_dhcp_server_is_down() {
     let lan = DhcpLan::new();
     let host = &lan.host;
     let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");

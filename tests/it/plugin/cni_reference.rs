@@ -34,7 +34,7 @@ fn addresses(result: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_file_for_the_bridge_plugin_works() {
+fn bridge_plugin_config_works_with_netpipe() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.sh("echo 0 > /proc/sys/net/ipv4/ip_forward");
@@ -81,7 +81,7 @@ fn a_file_for_the_bridge_plugin_works() {
 }
 
 #[test]
-fn a_second_network_and_later_plugins_keep_what_they_have() {
+fn second_network_keeps_existing_routes_and_chained_plugins_settings() {
     let host = with_uplink();
     let pod = host.add_container("blue");
     pod.sh("ip link add first up type veth peer name other && ip link set other up && \
@@ -128,7 +128,7 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
 }
 
 #[test]
-fn plugins_for_the_hosts_side_follow() {
+fn chained_host_side_plugins_work_after_netpipe() {
     let host = Host::new();
     let pod = host.add_container("blue");
     let ipam =
@@ -208,7 +208,7 @@ fn routes_keep_their_attributes() {
 }
 
 #[test]
-fn the_dhcp_plugin_asks_on_the_link() {
+fn dhcp_ipam_plugin_gets_a_lease_over_netpipes_link() {
     let lan = DhcpLan::new();
     let host = &lan.host;
     let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
@@ -279,7 +279,7 @@ fn netpipe_takes_the_place_of_host_local() {
 
 /// nerdctl passes `--ip` without a length in CNI_ARGS, and `--ip6` in `runtimeConfig`.
 #[test]
-fn wanted_addresses_come_from_several_places() {
+fn requested_addresses_are_read_from_cni_args_and_runtime_config() {
     let host = Host::new();
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
     let wishes = json!({ "ips": ["fd00::9"], "mac": "02:00:00:00:00:09" });
@@ -312,7 +312,7 @@ fn wanted_addresses_come_from_several_places() {
 }
 
 #[test]
-fn a_file_for_host_device_moves_the_interface() {
+fn host_device_config_moves_the_interface() {
     let host = with_uplink();
     let pod = host.add_container("blue");
     host.sh("ip link add eth1 address 02:00:00:00:00:11 type veth peer name far1");

@@ -26,7 +26,7 @@ fn ports(host: u16) -> Value {
 }
 
 #[test]
-fn a_network_gives_its_card_mtu_and_dns_servers() {
+fn container_gets_its_networks_parent_nic_mtu_and_dns_servers() {
     if !needs("macvlan") {
         return;
     }
@@ -96,24 +96,24 @@ fn serves(options: &str) {
 }
 
 #[test]
-fn a_routed_network_has_a_way_out_and_ports() {
+fn routed_network_has_outbound_access_and_published_ports() {
     serves("--tenant acme");
 }
 
 #[test]
-fn a_network_with_nat_has_a_way_out_and_ports() {
+fn nat_network_has_outbound_access_and_published_ports() {
     serves("--bridge br0 --nat");
 }
 
 #[test]
-fn a_tenants_vlan_has_a_way_out_and_ports() {
+fn tenant_vlan_has_outbound_access_and_published_ports() {
     if needs("vlan_filtering") && needs("nftables") {
         serves("--tenant acme --bridge br0 --vlan 10");
     }
 }
 
 #[test]
-fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
+fn ip_masq_creates_a_nat_network_until_the_last_container_leaves() {
     let (host, other) = on_lan();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let networks = || host.netpipe("network list --json").status(0).json();
@@ -173,7 +173,7 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
 
 /// nerdctl binds the ports, and passes all of them to each of a container's networks, in any order.
 #[test]
-fn one_of_a_containers_networks_gets_its_ports() {
+fn ports_are_published_on_one_of_a_containers_networks() {
     let (host, other) = on_lan();
     let blue = host.add_container("blue");
     let _held = host.namespaces().run(|| TcpListener::bind("0.0.0.0:8080").unwrap());

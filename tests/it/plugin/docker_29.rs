@@ -147,7 +147,7 @@ fn two_networks_share_a_port_by_family() {
 
 /// Docker 28 marks the endpoint that joins second, even if that is the one with IPv6.
 #[test]
-fn a_network_with_only_ipv6_gets_its_ports_despite_the_mark() {
+fn ipv6_only_network_publishes_ports_despite_dockers_mark() {
     if !needs("nftables") {
         return;
     }
@@ -255,7 +255,7 @@ const ISOLATION: &str = "table ip docker-bridges {
 }";
 
 #[test]
-fn trace_knows_dockers_isolation_in_nftables() {
+fn trace_recognises_dockers_isolation_in_nftables() {
     if !needs("nftables") {
         return;
     }

@@ -80,7 +80,7 @@ pub fn connect_like_docker(
 }
 
 #[test]
-fn two_networks_on_one_bridge_never_meet() {
+fn two_vlan_networks_on_one_bridge_are_isolated() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -143,7 +143,7 @@ fn a_network_spans_two_hosts_by_gre() {
 }
 
 #[test]
-fn the_socket_may_be_systemds() {
+fn plugin_socket_supports_systemd_socket_activation() {
     let host = Host::new();
     let socket = host.directory().join("netpipe.sock");
     // As sd_listen_fds(3) describes it.

@@ -159,7 +159,7 @@ pub fn run_engine_script(host: &Host, script: &str, programs: &str) -> Vec<Strin
 }
 
 #[test]
-fn podman_5_has_a_network_of_netpipes() {
+fn podman_5_runs_containers_on_a_netpipe_network() {
     let host = Host::new();
     let before = host.snapshot();
     let names = run_engine_script(
@@ -172,7 +172,7 @@ fn podman_5_has_a_network_of_netpipes() {
 }
 
 #[test]
-fn a_container_finds_podmans_names_and_the_agents() {
+fn container_resolves_both_podmans_and_the_agents_names() {
     let script = [PODMAN_SETUP_SCRIPT, NAMES].concat();
     run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
 }

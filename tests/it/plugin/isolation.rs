@@ -31,7 +31,7 @@ $netpipe list --json >list
 "#;
 
 #[test]
-fn podman_5() {
+fn tenant_is_isolated_from_podman_5_networks() {
     let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, NETWORKS].concat();
     assert_eq!(
         run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5")).len(),
@@ -41,7 +41,7 @@ fn podman_5() {
 
 /// On Debian 12, this is Podman 4.3 with CNI, which keeps its leases in /var/lib.
 #[test]
-fn the_distributions_podman() {
+fn tenant_is_isolated_from_the_distributions_podman_networks() {
     let is_usual =
         |line: &&str| !line.starts_with("network_backend") && !line.starts_with("helper_");
     let podman = String::from_iter(PODMAN_SETUP_SCRIPT.split_inclusive('\n').filter(is_usual));

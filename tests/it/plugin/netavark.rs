@@ -65,7 +65,7 @@ pub fn build_request(network: &Value, (id, name): (&str, &str), ips: &Value) -> 
 }
 
 #[test]
-fn a_network_of_netpipe_gives_its_card_mtu_and_dns_servers() {
+fn container_gets_its_networks_parent_nic_mtu_and_dns_servers() {
     if !crate::support::needs("macvlan") {
         return;
     }
@@ -192,7 +192,7 @@ fn two_renamed_containers_have_their_own_addresses_after_a_reboot() {
 }
 
 #[test]
-fn one_subnet_of_several_is_enough() {
+fn container_may_use_only_one_of_several_subnets() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let network = json!({

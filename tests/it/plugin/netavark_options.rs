@@ -92,7 +92,7 @@ fn a_network_without_a_link_is_closed_to_other_networks_and_the_lan() {
 }
 
 #[test]
-fn the_options_of_a_macvlan_count() {
+fn podmans_macvlan_options_are_applied() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh(
@@ -122,7 +122,7 @@ fn the_options_of_a_macvlan_count() {
 }
 
 #[test]
-fn addresses_come_from_dhcp_or_from_nowhere() {
+fn ipam_drivers_dhcp_and_none_work() {
     let lan = DhcpLan::new();
     let host = &lan.host;
     let _server =
@@ -144,7 +144,7 @@ fn addresses_come_from_dhcp_or_from_nowhere() {
 }
 
 #[test]
-fn what_netpipe_cannot_do_is_refused_by_its_name() {
+fn unsupported_options_are_refused_by_name() {
     let host = Host::new();
     host.netpipe("network add home --bridge br0 --subnet 10.7.0.0/24").status(0);
     let other = json!([{ "subnet": "10.8.0.0/24" }]);

@@ -130,7 +130,7 @@ serves 8083 member
 "#;
 
 #[test]
-fn podman_has_each_served_network_with_ports_and_aliases() {
+fn managed_networks_are_mirrored_in_podman_with_ports_and_aliases() {
     let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, HOST_SETUP_SCRIPT, NETWORKS].concat();
     let names = run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["blog", "blog", "web"]);

@@ -169,7 +169,7 @@ fn only_the_containers_own_frames_pass() {
 }
 
 #[test]
-fn in_a_vlan_of_a_linux_bridge_and_of_open_vswitch() {
+fn port_security_works_in_a_vlan_on_linux_and_ovs_bridges() {
     if !["nftables_netdev", "vlan_filtering", "openvswitch"].into_iter().all(needs) {
         return;
     }

@@ -3,7 +3,7 @@
 use super::{SECURED, scene};
 
 #[test]
-fn a_foreign_address_or_mac_is_named_in_both_directions() {
+fn trace_reports_a_spoofed_address_or_mac_in_both_directions() {
     let Some((host, web, _peer)) = scene() else {
         return;
     };

@@ -28,7 +28,7 @@ fn the_port_is_down_until_it_is_secured() {
 }
 
 #[test]
-fn repairs_and_the_agent_restore_it() {
+fn repair_and_the_agent_restore_port_security() {
     let Some((host, web, peer)) = scene() else {
         return;
     };
@@ -50,7 +50,7 @@ fn repairs_and_the_agent_restore_it() {
 }
 
 #[test]
-fn it_returns_with_the_container_and_goes_with_it() {
+fn port_security_is_restored_with_the_container_and_removed_with_its_port() {
     let Some((host, mut web, peer)) = scene() else {
         return;
     };
@@ -75,7 +75,7 @@ fn it_returns_with_the_container_and_goes_with_it() {
 }
 
 #[test]
-fn the_next_port_of_that_name_inherits_nothing() {
+fn new_port_with_the_same_name_inherits_no_rules() {
     let Some((host, web, _peer)) = scene() else {
         return;
     };

@@ -116,7 +116,7 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
 }
 
 #[test]
-fn it_is_refused_where_it_cannot_hold() {
+fn port_security_is_refused_where_unenforceable() {
     let host = Host::new();
     host.start_ovs();
     host.add_container("web");
@@ -184,7 +184,7 @@ fn cnis_port_isolation_is_refused_beside_a_mesh() {
 }
 
 #[test]
-fn it_is_not_turned_on_for_a_port_that_another_cni_plugin_filters() {
+fn port_security_is_refused_on_a_port_with_another_plugins_tc_filter() {
     if !needs("nftables_netdev") {
         return;
     }

@@ -62,7 +62,7 @@ const DEPS: &str = r#"mkdir "$OWN/upper" "$OWN/work" "$OWN/bin"
 
 /// Debian 13's `docker.io` only recommends the client, and automatic upgrades hold apt's lock after a boot.
 #[test]
-fn dockers_client_is_installed_after_another_apt_and_no_daemon_is_enabled() {
+fn deps_waits_for_apt_installs_dockers_client_and_enables_no_daemon() {
     let host = with_packages(
         "mkdir -p docker-cli/usr/bin docker-cli/etc/systemd/system/sockets.target.wants
          touch docker-cli/usr/bin/docker docker-cli/etc/systemd/system/sockets.target.wants/docker.socket
@@ -90,7 +90,7 @@ fn dockers_client_is_installed_after_another_apt_and_no_daemon_is_enabled() {
 }
 
 #[test]
-fn a_failed_installation_starts_and_enables_nothing_and_keeps_the_machines_own_units() {
+fn a_failed_install_starts_and_enables_nothing_and_keeps_existing_units() {
     let host = with_packages(
         "install -D /dev/stdin docker-cli/DEBIAN/postinst <<END\n#!/bin/sh
          cd /etc/systemd; /usr/sbin/policy-rc.d nginx start && touch started
@@ -120,7 +120,7 @@ fn no_emulator_is_installed() {
 }
 
 #[test]
-fn no_package_is_removed_to_make_room() {
+fn deps_refuses_to_remove_a_conflicting_package() {
     let host = with_packages(
         "package docker-cli 'Conflicts: podman-docker'; package podman-docker
          dpkg --admindir=dpkg --log=/dev/null --install podman-docker.deb",
@@ -130,7 +130,7 @@ fn no_package_is_removed_to_make_room() {
 }
 
 #[test]
-fn sudo_finds_the_rust_of_its_user() {
+fn scripts_under_sudo_find_the_invoking_users_rust() {
     let script = r#"mkdir -p "$OWN/ann/.rustup/toolchains" "$OWN/ann/.cargo/bin"
         ln -s /usr/bin/printenv "$OWN/ann/.cargo/bin/cargo"
         echo "ann:x:1000:1000::$OWN/ann:" >"$OWN/passwd"
@@ -170,7 +170,7 @@ fn a_download_works_beside_a_source_of_backports() {
 
 /// The host has no such mirror, so the attempt is all that can succeed.
 #[test]
-fn a_root_is_made_from_the_first_mirror_in_a_cloud_images_list() {
+fn debian_root_uses_the_first_mirror_of_a_cloud_images_list() {
     let host = Host::new();
     let list = host.directory().join("debian.list");
     fs::write(&list, "# mirrors\nhttp://127.0.0.1:9/debian\tpriority:1\n").unwrap();
@@ -185,7 +185,7 @@ fn a_root_is_made_from_the_first_mirror_in_a_cloud_images_list() {
 }
 
 #[test]
-fn a_snapshot_has_a_tunnel_modules_own_device_only_when_that_is_up() {
+fn snapshot_includes_a_fallback_tunnel_device_only_when_it_is_up() {
     let host = Host::new();
     let has_it = |name: &str| {
         let difference = Host::new().kernel_snapshot().difference(&host.kernel_snapshot());

@@ -22,14 +22,14 @@ fn checked_in(directory: &str, generated: &Path) {
 }
 
 #[test]
-fn a_changed_a_missing_and_an_extra_file_are_found() {
+fn checker_detects_changed_missing_and_extra_files() {
     let kept = sample(&[("changed", "old"), ("extra", ""), ("same", "text")]);
     let generated = sample(&[("changed", "new"), ("missing", ""), ("same", "text")]);
     assert_eq!(differences(&kept, &generated), ["changed", "extra", "missing"].into());
 }
 
 #[test]
-fn the_description_of_etcds_interface_is_that_of_its_files() {
+fn checked_in_etcd_interface_matches_its_proto_files() {
     let directory = tempfile::tempdir().unwrap();
     let made = directory.path().join("interface.bin");
     let mut generate = std::process::Command::new(repo_root().join("scripts/generate"));
@@ -41,7 +41,7 @@ fn the_description_of_etcds_interface_is_that_of_its_files() {
 }
 
 #[test]
-fn the_manual_pages_are_those_of_this_program() {
+fn checked_in_man_pages_are_up_to_date() {
     let host = Host::new();
     let pages = host.directory().join("man");
     host.netpipe(["man", "--dir", pages.to_str().unwrap()]).status(0);
@@ -51,7 +51,7 @@ fn the_manual_pages_are_those_of_this_program() {
 }
 
 #[test]
-fn the_completions_are_those_of_this_program() {
+fn checked_in_completions_are_up_to_date() {
     let host = Host::new();
     let directory = host.directory().join("completions");
     fs::create_dir(&directory).unwrap();

@@ -26,7 +26,7 @@ fn the_networking_code_is_not_built_on_the_raft_server() {
 }
 
 #[test]
-fn an_indirect_dependent_is_found() {
+fn checker_detects_an_indirect_dependent() {
     let manifests = sample(&[
         ("b/Cargo.toml", "netpipe-a = { optional = true }"),
         ("c/Cargo.toml", "netpipe-b.workspace = true"),
@@ -37,7 +37,7 @@ fn an_indirect_dependent_is_found() {
 
 /// `exec` also has the parser of resolv.conf.
 #[test]
-fn observe_runs_no_change() {
+fn observe_crate_calls_no_code_that_changes_the_system() {
     let mut code = product();
     code.retain(|name, _| name.starts_with("crates/observe/"));
     assert!(!code.is_empty());

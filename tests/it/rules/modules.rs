@@ -42,7 +42,7 @@ fn every_file_is_a_module() {
 }
 
 #[test]
-fn a_file_that_is_no_module_is_found() {
+fn checker_detects_a_file_that_is_not_a_module() {
     let files = sample(&[
         ("it/main.rs", "mod named;\npub mod folder;\n// mod comment;"),
         ("it/named.rs", ""),

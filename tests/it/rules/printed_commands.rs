@@ -155,7 +155,7 @@ fn no_command_has_a_placeholder() {
 }
 
 #[test]
-fn a_placeholder_in_a_command_is_found() {
+fn checker_detects_a_placeholder_in_a_command() {
     let finder = CommandFinder::new();
     for (code, is_violation) in [
         (r#"format!("run `netpipe detach {target}`")"#, true),

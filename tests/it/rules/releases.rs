@@ -21,7 +21,7 @@ fn only_migrate_names_a_release_before_the_previous_one() {
 }
 
 #[test]
-fn the_name_of_an_old_release_is_found() {
+fn checker_detects_the_name_of_an_old_release() {
     let directory = tempfile::tempdir().unwrap();
     for (text, status) in [
         ("// Releases up to 0.4.0 wrote no record.", 0),

@@ -13,7 +13,7 @@ use crate::support::{Host, RunOutput};
 /// The kernel gives the number of a mount namespace that has ended to the next one, which may be another
 /// engine's in a directory of the same name.
 #[test]
-fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
+fn engine_stop_spares_a_namespace_that_reuses_its_number() {
     let (host, other) = (Host::new(), PrivateEngine::start(None));
     let theirs = other.directory();
     let ended = host.directory().join(theirs.file_name().unwrap());
@@ -27,7 +27,7 @@ fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
 
 /// All of `scripts/demo` after its build.
 #[test]
-fn an_engine_plays_the_demo_and_no_file_is_left() {
+fn demo_runs_in_a_private_engine_and_leaves_no_files() {
     let host = Host::new();
     let programs = Path::new(checkout::netpipe_binary()).parent().unwrap();
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
@@ -99,7 +99,7 @@ fn silent_scripts(files: &Files) -> Vec<&str> {
 }
 
 #[test]
-fn a_silent_script_is_found() {
+fn checker_detects_a_script_that_fails_silently() {
     let files = sample(&[
         ("bash", "#!/usr/bin/env bash\nset -Eeuo pipefail\n"),
         ("sh", "#!/bin/sh\nset -e\ntrap 'rm x' EXIT\n"),
@@ -111,7 +111,7 @@ fn a_silent_script_is_found() {
 
 /// `set -e` alone ends a script without a word.
 #[test]
-fn every_script_says_why_it_ends() {
+fn every_script_reports_why_it_fails() {
     for directory in ["scripts", ".ci", "examples"] {
         let files = files(directory, "");
         let silent = silent_scripts(&files);
@@ -131,7 +131,7 @@ fn every_script_says_why_it_ends() {
 }
 
 #[test]
-fn a_crate_that_is_too_large_or_states_no_limits_is_found() {
+fn checker_detects_a_crate_that_is_too_large_or_states_no_limits() {
     let checkout = tempfile::tempdir().unwrap();
     let header = "//! A crate. It must\n//! not know others.\n";
     let check = |code: &str| {

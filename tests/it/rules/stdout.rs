@@ -38,7 +38,7 @@ fn only_output_writes_to_stdout() {
 }
 
 #[test]
-fn a_write_to_stdout_is_found() {
+fn checker_detects_a_write_to_stdout() {
     for (text, writes) in [
         (r#"fn f() { println!("x") }"#, true),
         (r#"fn f() { print!("x") }"#, true),

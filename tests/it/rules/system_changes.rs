@@ -124,7 +124,7 @@ fn every_function_of_sys_is_classified() {
 }
 
 #[test]
-fn a_new_a_renamed_and_a_twice_listed_function_are_found() {
+fn checker_detects_new_renamed_and_twice_listed_functions() {
     let code = "
         pub fn add() {} pub fn get_mtu() {} pub fn both() {} fn private() {} pub(super) fn inner() {}
         pub const fn constant() {} pub type Callback = fn();
@@ -151,7 +151,7 @@ fn only_exec_changes_the_system() {
 }
 
 #[test]
-fn an_exemption_is_found() {
+fn checker_detects_a_clippy_exemption() {
     let files = sample(&[
         ("a.rs", "#[expect(clippy::disallowed_methods)] fn f() {}"),
         ("b.rs", "#![allow(clippy::all)]"),

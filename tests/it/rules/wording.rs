@@ -25,7 +25,7 @@ fn no_sentence_begins_with_a_question_word() {
 
 /// `create` is an alias for Docker's users. A manual that uses both words seems to describe two commands.
 #[test]
-fn the_pages_add_networks_with_one_word() {
+fn docs_use_add_and_not_the_create_alias() {
     let mut grep = Command::new("grep");
     grep.args(["-rnE", "netpipe [a-z-]+ create", "README.md", "SECURITY.md", "docs", "examples"]);
     let found = grep.current_dir(repo_root()).output().unwrap();
@@ -33,7 +33,7 @@ fn the_pages_add_networks_with_one_word() {
 }
 
 #[test]
-fn a_sentence_that_begins_with_a_question_word_is_found() {
+fn checker_detects_a_sentence_that_begins_with_a_question_word() {
     let directory = tempfile::tempdir().unwrap();
     for text in ["What is left", "One. Who asks", "## Of hosts", "| a | What it does |"] {
         fs::write(directory.path().join("page.md"), text).unwrap();

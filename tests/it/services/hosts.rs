@@ -146,7 +146,7 @@ fn a_single_host_is_drained_without_an_agent() {
 }
 
 #[test]
-fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
+fn drain_waits_for_connections_survives_a_reboot_and_precedes_a_leave() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     let (_backends, client) = with_backends(&scene);
     let open = hold(&client, "shop-12");
@@ -228,7 +228,7 @@ fn a_backend_that_was_queued_before_a_drain_is_never_added() {
 }
 
 #[test]
-fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
+fn only_an_unreachable_or_just_booted_host_loses_its_backends() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     scene.await_healthy_with_voters(1, "h1 h2 h3");
     let (_backends, client) = with_backends(&scene);

@@ -20,7 +20,7 @@ fn finds(from: &Container, query: &str, wanted: &str) {
 }
 
 #[test]
-fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
+fn service_name_resolves_within_its_tenant_on_every_host() {
     if !needs("nftables") {
         return;
     }

@@ -84,7 +84,7 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
 }
 
 #[test]
-fn a_topology_is_refused_for_the_same_reasons() {
+fn apply_refuses_a_port_shared_by_different_services() {
     if !needs("nftables") {
         return;
     }
@@ -118,7 +118,7 @@ fn a_topology_is_refused_for_the_same_reasons() {
 }
 
 #[test]
-fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
+fn lists_identify_clients_via_a_service_address_and_hairpin_works() {
     if !needs("nftables") {
         return;
     }

@@ -143,7 +143,7 @@ fn a_backend_that_is_refused_or_fails_changes_nothing() {
 }
 
 #[test]
-fn a_topology_has_services() {
+fn topology_file_declares_services() {
     if !needs("nftables") {
         return;
     }
@@ -220,7 +220,7 @@ fn a_topology_moves_shared_ports_to_another_service() {
 }
 
 #[test]
-fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
+fn host_keeps_its_services_through_fabric_join_and_leave() {
     if !needs("nftables") {
         return;
     }

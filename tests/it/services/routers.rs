@@ -104,7 +104,7 @@ fn a_service_spreads_connections_and_follows_its_backends() {
 }
 
 #[test]
-fn a_changed_table_is_found_and_repaired() {
+fn check_reports_and_repairs_a_changed_service_table() {
     if !needs("nftables") {
         return;
     }

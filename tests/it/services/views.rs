@@ -142,7 +142,7 @@ fn a_trace_examines_each_backend() {
 }
 
 #[test]
-fn other_hosts_tell_their_connections() {
+fn service_views_include_connections_on_other_hosts() {
     if !needs("nftables") {
         return;
     }

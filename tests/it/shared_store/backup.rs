@@ -51,7 +51,7 @@ impl Scene {
 }
 
 #[test]
-fn each_host_gives_a_restored_store_its_records_back() {
+fn each_host_republishes_its_records_to_a_restored_store() {
     for release in [Netpipe, Etcd35] {
         let scene = Scene::new(release, 2);
         scene.netpipe(1, LAB).status(0);
@@ -112,7 +112,7 @@ fn the_old_records_of_a_restored_backup_are_migrated() {
 }
 
 #[test]
-fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
+fn restore_keeps_an_absent_hosts_records_and_changes_the_journal_missed() {
     let scene = Scene::new(Netpipe, 2);
     scene.netpipe(2, "network add unused --subnet 10.5.0.0/24").status(0);
     scene.netpipe(1, LAB).status(0);
@@ -141,7 +141,7 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
 }
 
 #[test]
-fn a_host_is_removed_and_returns_to_a_conflict() {
+fn removed_host_returns_to_an_address_conflict() {
     let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, format!("{LAB} --range 10.0.0.1-10.0.0.2")).status(0);
     scene.attach(2, "db", 1);
@@ -193,7 +193,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
 }
 
 #[test]
-fn a_clone_is_refused_and_a_reboot_is_not() {
+fn cloned_host_is_refused_but_a_rebooted_one_is_not() {
     let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);
@@ -222,7 +222,7 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
 }
 
 #[test]
-fn a_link_that_is_recorded_into_a_conflict_is_not_called_repaired() {
+fn repair_reports_a_conflict_instead_of_success_for_a_republished_link() {
     let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);

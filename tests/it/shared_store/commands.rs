@@ -4,7 +4,7 @@ use super::{RELEASES, Scene};
 use crate::support::server::{Etcd34, Etcd35};
 
 #[test]
-fn everything_is_recorded_in_etcd_and_undone() {
+fn attach_and_detach_write_and_delete_records_in_etcd() {
     for &release in RELEASES {
         let scene = Scene::new(release, 1);
         let host = &scene.site(1).host;
@@ -44,7 +44,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
 }
 
 #[test]
-fn what_a_crash_left_is_settled() {
+fn gc_cleans_up_after_a_killed_attach() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     host.add_container("web");
@@ -61,7 +61,7 @@ fn what_a_crash_left_is_settled() {
 }
 
 #[test]
-fn a_store_that_does_not_answer_changes_nothing() {
+fn commands_change_nothing_while_the_store_is_unreachable() {
     let scene = Scene::new(Etcd35, 1);
     scene.stop();
     let host = &scene.site(1).host;
@@ -85,7 +85,7 @@ fn a_store_that_does_not_answer_changes_nothing() {
 }
 
 #[test]
-fn users_and_prefixes() {
+fn etcd_user_and_key_prefix_options_work() {
     let scene = Scene::new(Etcd34, 1);
     for line in [
         "user add root:top",
@@ -129,7 +129,7 @@ fn users_and_prefixes() {
 }
 
 #[test]
-fn options_that_do_not_fit_are_refused() {
+fn invalid_store_options_are_refused() {
     let host = crate::support::Host::new();
     for (line, text) in [
         ("list --kv http://a:1,,http://b:1", "is not a store's URL"),

@@ -74,7 +74,7 @@ fn bridges_of_one_name_are_kept_apart_by_their_networks() {
 }
 
 #[test]
-fn what_others_wrote_is_told_apart() {
+fn conflicting_or_newer_records_of_other_hosts_get_clear_errors() {
     let scene = Scene::new(Etcd35, 2);
     scene.netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0").status(0);
     scene.site(1).host.add_container("web");
@@ -110,7 +110,7 @@ fn what_others_wrote_is_told_apart() {
 }
 
 #[test]
-fn all_hosts_know_the_same_names() {
+fn names_resolve_across_hosts() {
     let scene = Scene::new(Netpipe, 2);
     scene.site(1).host.add_container("web");
     scene.netpipe(1, "attach netns:web br0 10.0.0.5/24").status(0);
@@ -125,7 +125,7 @@ fn all_hosts_know_the_same_names() {
 }
 
 #[test]
-fn without_a_fabric_a_tenants_name_leads_to_the_hosts_own_replica() {
+fn without_a_fabric_a_tenants_name_resolves_to_the_local_replica() {
     let scene = Scene::new(Netpipe, 2);
     for (host, name, last) in [(1, "far", 5), (2, "near", 6)] {
         scene.site(host).host.add_container(name);

@@ -117,7 +117,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> Duration {
 }
 
 #[test]
-fn a_runtime_stops_and_starts_its_containers() {
+fn cni_runtime_stops_and_starts_containers_without_the_store() {
     let mut site = Site::new();
     let [web, db, new] = ["web", "db", "new"].map(|name| site.host.add_container(name));
     let ipam = json!({
@@ -160,7 +160,7 @@ fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> RunOutput
 }
 
 #[test]
-fn without_a_journal_a_removal_that_the_copy_cannot_do_fails() {
+fn del_fails_if_the_local_copy_lags_and_the_journal_is_missing() {
     let mut site = Site::new();
     let web = site.host.add_container("web");
     stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
@@ -209,7 +209,7 @@ fn an_unfinished_record_does_not_stop_a_repeated_call() {
 }
 
 #[test]
-fn podman_stops_and_starts_its_containers() {
+fn podman_stops_and_starts_containers_without_the_store() {
     let mut site = Site::new();
     let [first, second] = ["first", "second"].map(|name| site.host.add_container(name));
     let request = json!({
@@ -236,7 +236,7 @@ fn podman_stops_and_starts_its_containers() {
 
 /// This happens at a boot, before the members have a majority.
 #[test]
-fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
+fn agent_started_during_an_outage_serves_from_the_local_copy() {
     let site = Site::new();
     let [web, db] = ["web", "db"].map(|name| site.host.add_container(name));
     site.call("attach netns:web net:lab 10.0.0.5/24").run().status(0);
@@ -283,7 +283,7 @@ fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
 }
 
 #[test]
-fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
+fn commands_skip_waiting_for_a_hung_store_only_while_the_agent_runs() {
     let site = Site::new();
     let mut agent = LoggingProcess::start(site.call("agent --metrics 127.0.0.1:9273"));
     until_within(RECONNECT_TIMEOUT, "the store is up", || {
@@ -321,7 +321,7 @@ fn an_address_that_another_host_has_freed_leaves_the_copy() {
 }
 
 #[test]
-fn the_devices_follow_the_networks_of_other_hosts() {
+fn cdi_devices_follow_networks_changed_on_other_hosts() {
     let site = Site::new();
     let root = site.host.directory().join("root");
     let call = |line: &str| site.call(line).env("NETPIPE_SETUP_ROOT", &root);

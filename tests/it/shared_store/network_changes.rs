@@ -25,7 +25,7 @@ fn create_remote_member() -> (Scene, Container) {
 }
 
 #[test]
-fn the_agent_makes_its_members_follow() {
+fn agent_updates_its_containers_after_a_remote_network_change() {
     let (scene, web) = create_remote_member();
     let variables = [("NETPIPE_HOST", "h2"), ("NETPIPE_KV", &scene.url())];
     let _agent = Agent::start_settled_with(&scene.site(2).host, &variables);
@@ -62,7 +62,7 @@ fn a_member_that_starts_again_gets_the_new_settings() {
 }
 
 #[test]
-fn a_member_that_starts_again_follows_the_families() {
+fn restarted_member_gets_the_networks_current_address_families() {
     let (scene, mut web) = create_remote_member();
     let host = &scene.site(2).host;
     for (change, has_ipv6) in [(IPV4_ONLY, false), (ENLARGE_NETWORK, true)] {
@@ -103,7 +103,7 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
 }
 
 #[test]
-fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
+fn addressing_change_reads_only_the_records_of_address_owners() {
     let (scene, _web) = create_remote_member();
     // Any command that reads this malformed record fails.
     scene.etcdctl(r#"put /netpipe/v1/attachments/h3/db/eth1 {"network":"n"}"#);
@@ -140,7 +140,7 @@ fn an_attach_on_another_host_does_not_keep_the_old_gateway() {
 }
 
 #[test]
-fn a_rollback_spares_another_hosts_change_and_addresses() {
+fn rollback_keeps_another_hosts_change_and_addresses() {
     let scene = Scene::new(Etcd35, 2);
     scene.netpipe(1, DUAL_STACK).status(0);
     let members = [(1, "gap", ""), (1, "web", "--subnet 10.0.0.0/24"), (2, "db", "")];

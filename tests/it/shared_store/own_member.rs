@@ -87,7 +87,7 @@ fn a_member_with_its_data_elsewhere_is_found_for_status_and_backup() {
 }
 
 #[test]
-fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
+fn member_does_not_delay_boot_waiting_for_its_address_or_a_quorum() {
     let host = Host::new();
     host.sh("ip link set lo up");
     let line = "kv serve --insecure --name a --listen-client http://192.0.2.1:2379 \

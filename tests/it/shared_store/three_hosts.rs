@@ -32,7 +32,7 @@ fn here(block: &str, number: usize) -> String {
 }
 
 #[test]
-fn three_hosts_share_a_registry_as_shown() {
+fn three_hosts_share_a_registry_as_in_the_manual() {
     let wan = Wan::new(3, 1500);
     let shared = tempfile::tempdir().unwrap();
     let program = Path::new(checkout::netpipe_binary()).parent().unwrap();

@@ -61,7 +61,7 @@ fn boot() -> String {
 }
 
 #[test]
-fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
+fn rebooted_host_restores_its_links_and_updates_the_store_later() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.add_container("web");
@@ -180,7 +180,7 @@ fn the_copy_follows_every_kind_of_change() {
 }
 
 #[test]
-fn what_somebody_changed_meanwhile_stays() {
+fn others_changes_to_the_store_during_an_outage_are_kept() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     for (name, number) in [("web", 5), ("db", 6)] {
@@ -205,7 +205,7 @@ fn what_somebody_changed_meanwhile_stays() {
 }
 
 #[test]
-fn repairs_at_the_same_time_keep_each_others_changes() {
+fn concurrent_repairs_keep_each_others_changes() {
     const COUNT: usize = 8;
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
@@ -234,7 +234,7 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
 
 /// A renewer that starts at boot may run for years.
 #[test]
-fn a_holder_that_started_without_the_store_returns_to_it() {
+fn dhcp_renewer_started_without_the_store_reconnects_later() {
     let scene = Scene::new(Etcd35, 1);
     let (_blue, srv) = create_bridge_and_containers(&scene.site(1).host);
     let server = ScriptedDhcpServer::start(
@@ -261,7 +261,7 @@ fn a_holder_that_started_without_the_store_returns_to_it() {
 }
 
 #[test]
-fn the_agent_tells_what_somebody_changed_meanwhile() {
+fn agent_warns_about_records_changed_during_an_outage() {
     let scene = Scene::new(Etcd35, 1);
     scene.site(1).host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
@@ -277,7 +277,7 @@ fn the_agent_tells_what_somebody_changed_meanwhile() {
 
 /// A cloned disk has the records of the original machine, which still has their links.
 #[test]
-fn only_a_whole_copy_of_this_machines_records_is_used() {
+fn local_copy_is_used_only_if_intact_and_from_this_machine() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.add_container("web");
@@ -311,7 +311,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
 
 /// A member without a majority also accepts connections and never responds.
 #[test]
-fn a_store_that_says_nothing_is_not_waited_for() {
+fn repair_does_not_wait_long_for_a_hung_store() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.add_container("web");

@@ -17,21 +17,21 @@ fn a_new_member_drops_its_history_before_it_is_full() {
 }
 
 #[test]
-fn ten_quotas_of_history_pass_through_a_fabric() {
+fn fabric_store_keeps_working_after_ten_quotas_of_history() {
     if needs("vxlan") && needs("nftables") {
         run_page_script("store-history.sh");
     }
 }
 
 #[test]
-fn three_managers_pass_days_366_and_800() {
+fn three_managers_keep_working_after_366_and_800_days() {
     if needs("vxlan") && needs("nftables") {
         run_page_script("store-years.sh");
     }
 }
 
 #[test]
-fn a_member_gets_another_address() {
+fn member_moves_to_a_new_address() {
     run_page_script("store-renumbering.sh");
 }
 
@@ -49,7 +49,7 @@ fn a_fabric_follows_the_renewed_certificate_of_its_etcd() {
 }
 
 #[test]
-fn kv_status_takes_a_refusal_for_an_answer() {
+fn kv_status_counts_permission_denied_as_a_response() {
     for &program in RELEASES {
         let scene = Scene::new(program, 1);
         for line in [

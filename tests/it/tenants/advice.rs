@@ -66,17 +66,17 @@ fn is_followed(variables: &str, rules: &str) {
 }
 
 #[test]
-fn a_final_reject_as_at_oracle() {
+fn advice_opens_an_iptables_chain_with_a_final_reject() {
     is_followed("backend=nft end='-A FORWARD -j REJECT'", IPTABLES);
 }
 
 #[test]
-fn a_final_jump_that_other_rules_share_in_the_legacy_tables() {
+fn advice_opens_a_legacy_chain_with_a_shared_final_jump() {
     is_followed("backend=legacy end='-A FORWARD -j refuse'", IPTABLES);
 }
 
 #[test]
-fn a_rule_for_the_head_of_a_chain_does_not_shift_those_for_its_end() {
+fn advised_rule_at_the_chains_head_does_not_shift_those_at_its_end() {
     let rules = format!(
         "{IPTABLES}; iptables-nft -I FORWARD 2 -i npr+ -j DROP; ip6tables-nft -I FORWARD 2 -i npr+ -j DROP"
     );
@@ -84,18 +84,18 @@ fn a_rule_for_the_head_of_a_chain_does_not_shift_those_for_its_end() {
 }
 
 #[test]
-fn the_policy_of_iptables() {
+fn advice_opens_an_iptables_chain_with_a_drop_policy() {
     is_followed("backend=nft end='-P FORWARD DROP'", IPTABLES);
 }
 
 #[test]
-fn the_policy_or_a_final_reject_of_nftables() {
+fn advice_opens_an_nftables_chain_with_a_drop_policy_or_final_reject() {
     is_followed("end=counter", NFTABLES);
     is_followed("end=reject", NFTABLES);
 }
 
 #[test]
-fn a_final_reject_does_not_hide_a_guard_that_misses_a_port() {
+fn attach_warns_of_a_rule_that_misses_a_port_despite_a_final_reject() {
     if !needs("nftables") {
         return;
     }

@@ -22,7 +22,7 @@ fn awaits_udp_sockets(host: &Host, port: u16, count: usize) {
 }
 
 #[test]
-fn no_server_gets_a_port_while_it_is_published() {
+fn no_host_process_can_bind_a_published_port() {
     if !needs("nftables") {
         return;
     }

@@ -19,7 +19,7 @@ fn site() -> TenantFixture {
 }
 
 #[test]
-fn the_host_forwards_where_its_packets_arrive() {
+fn forwarding_follows_changes_of_the_hosts_uplink() {
     let site = site();
     let host = &site.host;
     let both_ways = "web 4 203.0.113.1:80 far 192.168.7.2
@@ -48,7 +48,7 @@ fn the_host_forwards_where_its_packets_arrive() {
 }
 
 #[test]
-fn ports_outlast_a_second_network() {
+fn published_ports_keep_working_with_a_second_network() {
     let site = site();
     let host = &site.host;
     site.add_network("back", "10.2.0.0", "--tenant acme");
@@ -80,7 +80,7 @@ fn ports_outlast_a_second_network() {
 }
 
 #[test]
-fn an_attach_fails_if_its_network_goes_meanwhile() {
+fn attach_fails_if_its_network_is_removed_concurrently() {
     let host = Host::new();
     let web = host.add_container("web");
     let add = "network add shop --tenant acme";
@@ -103,7 +103,7 @@ fn an_attach_fails_if_its_network_goes_meanwhile() {
 }
 
 #[test]
-fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
+fn agent_does_not_withdraw_ports_during_a_running_detach() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("network add shop --tenant acme").status(0);
@@ -127,7 +127,7 @@ fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
 }
 
 #[test]
-fn a_removal_that_fails_leaves_stopped_containers_their_addresses() {
+fn failed_removal_keeps_the_addresses_of_stopped_containers() {
     let host = Host::new();
     host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
     host.netpipe("ip reserve shop 10.1.0.9 --note STOPPED").status(0);
@@ -144,7 +144,7 @@ fn a_removal_that_fails_leaves_stopped_containers_their_addresses() {
 
 /// Each datagram renews the flow's first translation, so a stale one would last for ever.
 #[test]
-fn a_client_that_keeps_sending_follows_a_subnet_into_the_tenant() {
+fn active_udp_flow_follows_a_subnet_added_to_the_tenant() {
     let mut site = site();
     let web = site.host.get_container("web");
     let open = |ip| {

@@ -79,7 +79,7 @@ fn holds(site: &TenantFixture, rows: &[&str], closed: &[(&str, u8)]) {
 }
 
 #[test]
-fn the_networks_of_an_older_docker_are_closed_from_their_start() {
+fn older_dockers_networks_are_closed_to_tenants_from_their_creation() {
     for backend in ["nft", "legacy"] {
         let mut site = with_lan(backend, "blog virbr0 br-0a1b2c3d4e5f wiki");
         bridge(&site, backend, "blog", 22, DOCKER);

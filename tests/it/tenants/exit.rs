@@ -72,7 +72,7 @@ fn open(site: &TenantFixture, protocol: Protocol) -> EchoClient {
 }
 
 #[test]
-fn an_address_is_the_only_source_of_its_tenant() {
+fn exit_address_is_the_tenants_only_source_address() {
     if !needs("nftables") {
         return;
     }
@@ -125,7 +125,7 @@ fn an_address_is_the_only_source_of_its_tenant() {
 }
 
 #[test]
-fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
+fn exit_link_with_a_gateway_is_the_tenants_only_outbound_route() {
     if !needs("nftables") {
         return;
     }
@@ -289,7 +289,7 @@ fn exits(site: &TenantFixture) -> Vec<Value> {
 }
 
 #[test]
-fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
+fn exit_applies_to_the_whole_tenant_and_an_invalid_one_changes_nothing() {
     if !needs("nftables") {
         return;
     }

@@ -72,7 +72,7 @@ fn containers_fit_the_mtu_of_the_default_route() {
 }
 
 #[test]
-fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
+fn client_keeps_its_address_under_masquerade_or_denied_explains_why_not() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", &(publish_tcp_udp_args("8080:80") + " --in lan"));

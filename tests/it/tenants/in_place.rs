@@ -32,7 +32,7 @@ fn a_published_port_can_be_closed() {
 }
 
 #[test]
-fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
+fn unaffected_connection_loses_no_packet_during_a_change() {
     for (network, (guards, removal)) in NETWORKS
         .into_iter()
         .zip([("--in any --out none", "--no-out"), ("--port-security", "--no-port-security")])

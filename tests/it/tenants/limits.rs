@@ -128,7 +128,7 @@ fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
 /// The conntrack limit is machine-wide, but each namespace counts its own entries. So this fills
 /// the real table.
 #[test]
-fn doctor_trace_and_metrics_tell_of_a_full_table() {
+fn doctor_trace_and_metrics_report_a_full_conntrack_table() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");

@@ -55,7 +55,7 @@ fn comes_and_goes(mut site: TenantFixture) {
 }
 
 #[test]
-fn it_is_a_way_out_and_in_and_leaves_nothing() {
+fn nat_bridge_passes_traffic_both_ways_and_is_removed_cleanly() {
     let site = TenantFixture::new();
     // The kernel may start with bridge-nf-call enabled.
     let off = "for one in /proc/sys/net/bridge/bridge-nf-call-*; do echo 0 >$one; done";
@@ -64,7 +64,7 @@ fn it_is_a_way_out_and_in_and_leaves_nothing() {
 }
 
 #[test]
-fn it_is_the_same_under_dockers_firewall() {
+fn nat_bridge_works_under_dockers_firewall() {
     if !needs("br_netfilter") {
         return;
     }
@@ -74,7 +74,7 @@ fn it_is_the_same_under_dockers_firewall() {
 }
 
 #[test]
-fn the_agent_repairs_it_and_its_death_stops_nothing() {
+fn agent_repairs_nat_and_traffic_continues_without_the_agent() {
     let mut site = TenantFixture::new();
     populate(&mut site);
     let host = &site.host;

@@ -50,7 +50,7 @@ fn a_port_is_reached_where_it_is_published_and_nowhere_else() {
 
 /// Each datagram renews the entry that the first one made, so a stale entry would last for ever.
 #[test]
-fn a_client_that_keeps_sending_follows_the_port() {
+fn active_udp_flow_follows_a_port_to_its_new_container() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.add_network("blog", "10.1.0.0", "--tenant emca");

@@ -165,7 +165,7 @@ fn a_rate_that_is_lowered_under_load_does_not_block_the_uplink() {
 }
 
 #[test]
-fn the_limit_is_the_tenants_and_is_repaired() {
+fn rate_limit_belongs_to_the_tenant_and_is_repaired() {
     if !needs("nftables") || !needs("tbf") {
         return;
     }
@@ -257,7 +257,7 @@ fn a_host_without_the_router_refuses_a_rate_that_its_kernel_lacks() {
 }
 
 #[test]
-fn each_host_limits_what_it_receives_and_not_what_is_between_hosts() {
+fn each_host_limits_external_traffic_but_not_traffic_between_hosts() {
     if !needs("nftables") || !needs("tbf") {
         return;
     }

@@ -52,7 +52,7 @@ pub const NON_ACME_REACHABILITY: &str = "
 ";
 
 #[test]
-fn three_tenants_with_one_subnet_keep_apart() {
+fn three_tenants_with_one_subnet_are_isolated() {
     let site = TenantFixture::with_tenants();
     site.assert_no_frame_leaks(["a1", "a2"], &["b1", "b2", "c1", "c2"], ACME_REACHABILITY);
     site.assert_reachability(&format!("{NON_ACME_REACHABILITY}{}", uplinks(&site)));
@@ -90,7 +90,7 @@ fn uplinks(site: &TenantFixture) -> String {
 }
 
 #[test]
-fn a_container_cannot_send_as_another() {
+fn container_cannot_spoof_another_source_address() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.add_network("vault", "10.3.0.0", "--tenant acme --internal");
@@ -133,7 +133,7 @@ fn a_container_cannot_send_as_another() {
 }
 
 #[test]
-fn the_last_network_takes_everything_along() {
+fn removing_the_last_network_leaves_nothing_behind() {
     let mut site = TenantFixture::new();
     let before = site.host.kernel_snapshot();
     site.add_network("shop", "10.1.0.0", "--tenant acme");

@@ -17,7 +17,7 @@ fn is_whole(site: &TenantFixture, port: u16) {
 }
 
 #[test]
-fn the_agent_repairs_and_its_death_stops_nothing() {
+fn agent_repairs_tenants_and_traffic_continues_without_the_agent() {
     let site = TenantFixture::with_tenants();
     let host = &site.host;
     let agent = Agent::start_settled(host);

@@ -8,7 +8,7 @@ use super::site::TenantFixture;
 
 /// Only the rules are read, because on a rented machine these addresses are real.
 #[test]
-fn metadata_services_are_closed_but_for_dns() {
+fn router_rules_block_metadata_services_except_dns() {
     let site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.add_network("vault", "10.3.0.0", "--tenant acme --internal");

@@ -90,7 +90,7 @@ fn a_routing_rule_for_a_tenants_subnet_is_reported_with_the_rule_that_works() {
 }
 
 #[test]
-fn the_range_avoids_the_hosts_routes_and_can_be_chosen_again() {
+fn uplink_range_avoids_the_hosts_routes_and_can_be_chosen_again() {
     let site = site_after("ip route add 172.16.0.0/12 via 192.168.8.9 table 52");
     let seen = |site: &TenantFixture| doctor(site, "ok").remove(0).0;
     assert_eq!(seen(&site), "the host sees tenants in 10.251.192.0/18");
@@ -128,7 +128,7 @@ const OF_LINK_LOCAL: [(&str, &str); 3] = [
 ];
 
 #[test]
-fn the_link_local_range_stays_while_rules_name_it_and_no_connection_ends_with_it() {
+fn link_local_range_stays_while_in_use_and_a_change_keeps_connections() {
     if !needs("iptables") {
         return;
     }

@@ -79,7 +79,7 @@ fn keep_apart(site: &TenantFixture) {
 }
 
 #[test]
-fn on_open_vswitch() {
+fn tenant_vlans_are_isolated_on_open_vswitch() {
     if !needs("nftables") {
         return;
     }
@@ -101,7 +101,7 @@ fn on_open_vswitch() {
 
 /// With br_netfilter, the host's connection tracking and NAT see the frames of every VLAN.
 #[test]
-fn on_a_linux_bridge_under_dockers_firewall() {
+fn tenant_vlans_are_isolated_on_a_linux_bridge_under_dockers_firewall() {
     if !["vlan_filtering", "nftables", "br_netfilter"].into_iter().all(needs) {
         return;
     }

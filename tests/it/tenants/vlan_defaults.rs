@@ -30,7 +30,7 @@ fn run_file(host: &Host, command: &str, networks: &str) -> RunOutput {
 }
 
 #[test]
-fn an_automatic_ovs_bridge_stays_the_fabrics_for_later_vlans() {
+fn later_vlans_on_an_automatic_ovs_bridge_are_carried_by_the_fabric() {
     if !needs("nftables") {
         return;
     }
@@ -49,7 +49,7 @@ fn an_automatic_ovs_bridge_stays_the_fabrics_for_later_vlans() {
 }
 
 #[test]
-fn a_command_decides_once() {
+fn network_add_applies_vlan_defaults_only_at_creation() {
     if !needs("nftables") {
         return;
     }
@@ -135,7 +135,7 @@ fn the_provider_keeps_an_existing_vlan_and_gives_a_new_one_a_tenant() {
 }
 
 #[test]
-fn an_existing_vlan_needs_no_name_that_suits_a_tenant() {
+fn existing_vlan_network_needs_no_valid_tenant_name() {
     if !needs("nftables") {
         return;
     }
@@ -149,7 +149,7 @@ fn an_existing_vlan_needs_no_name_that_suits_a_tenant() {
 }
 
 #[test]
-fn the_default_bridge_comes_and_goes_with_a_port() {
+fn default_bridge_is_created_and_removed_with_its_port() {
     let host = Host::new();
     host.sh("ip link add eth1 type veth peer name far1");
     let before = host.snapshot();

@@ -46,7 +46,7 @@ fn assert_gateway(host: &Host, container: &str, gateway: &str) {
 }
 
 #[test]
-fn containers_keep_their_links_and_get_a_way_out_and_ports() {
+fn containers_keep_their_links_and_gain_outbound_access_and_ports() {
     if !needs("nftables") {
         return;
     }
@@ -158,7 +158,7 @@ fn the_router_of_a_plain_vlan_stays_its_gateway() {
 }
 
 #[test]
-fn a_container_is_the_router_also_for_podman() {
+fn container_acts_as_the_router_also_for_podman() {
     if !needs("nftables") {
         return;
     }
@@ -193,7 +193,7 @@ fn a_container_is_the_router_also_for_podman() {
 }
 
 #[test]
-fn guards_that_an_own_router_would_bypass_are_refused_in_both_orders() {
+fn restrictions_that_an_own_router_bypasses_are_refused_in_either_order() {
     if !needs("nftables") {
         return;
     }
@@ -228,7 +228,7 @@ fn guards_that_an_own_router_would_bypass_are_refused_in_both_orders() {
 }
 
 #[test]
-fn a_routing_container_needs_no_port_security_and_others_no_list() {
+fn own_router_excludes_port_security_for_itself_and_lists_for_others() {
     if !needs("nftables") || !needs("vlan_filtering") {
         return;
     }

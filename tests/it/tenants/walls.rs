@@ -91,7 +91,7 @@ fn no_container_sends_into_a_tunnel_of_gre() {
 }
 
 #[test]
-fn a_route_by_a_container_never_leaves_by_the_host() {
+fn traffic_routed_via_a_container_never_leaves_through_the_host() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.add_network("back", "10.2.0.0", "--tenant acme");
@@ -114,7 +114,7 @@ fn a_route_by_a_container_never_leaves_by_the_host() {
 }
 
 #[test]
-fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
+fn tenant_ipv6_does_not_turn_an_older_kernel_into_a_router() {
     if !needs("global_ipv6_switch") || !needs("nftables") {
         return;
     }

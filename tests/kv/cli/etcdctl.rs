@@ -6,7 +6,7 @@ use super::{RELEASES, kv, run, serve};
 use crate::server::{Etcd35, NetpipeAsEtcd};
 
 #[test]
-fn keys() {
+fn key_commands_match_etcdctl() {
     for_each_server_pair("keys", |pair| {
         pair.assert_same_in_all_formats(&[
             "put foo bar",
@@ -67,7 +67,7 @@ fn keys() {
 }
 
 #[test]
-fn transactions() {
+fn txn_command_matches_etcdctl() {
     for_each_server_pair("transactions", |pair| {
         let compared = "val(\"k\") = \"v\"\nmod(\"k\") > \"0\"\nc(\"k\") < \"9\"\nver(\"k\") != \"7\"\n\n\
                         put k \"w \\\"\\x21\"\nget k\nget k --keys-only\nput 'l m' n --prev-kv\n\
@@ -101,7 +101,7 @@ fn transactions() {
 }
 
 #[test]
-fn leases() {
+fn lease_commands_match_etcdctl() {
     for_each_server_pair("leases", |pair| {
         pair.assert_same(&["lease grant 100", "put k v --lease LEASE", "put l w"]);
         pair.assert_same(&["get k -w json", "get k -w fields", "lease timetolive LEASE"]);
@@ -125,7 +125,7 @@ fn leases() {
 }
 
 #[test]
-fn upkeep() {
+fn maintenance_commands_match_etcdctl() {
     for_each_server_pair("upkeep", |pair| {
         pair.assert_same(&["put a 1", "put a 2", "put b 3", "del b", "compact 2"]);
         pair.assert_same_in_all_formats(&["member list", "endpoint health"]);
@@ -156,7 +156,7 @@ fn upkeep() {
 }
 
 #[test]
-fn snapshots() {
+fn snapshot_commands_match_etcdctl() {
     for version in RELEASES {
         let etcd = serve(version);
         for (number, value) in ["x", "y", "z"].into_iter().enumerate() {
@@ -202,7 +202,7 @@ fn snapshots() {
 }
 
 #[test]
-fn users_and_roles() {
+fn user_and_role_commands_match_etcdctl() {
     for_each_server_pair("users_and_roles", |pair| {
         pair.assert_same_in_all_formats(&["role list", "role get none"]);
         pair.assert_same(&[

@@ -14,7 +14,7 @@ fn watched(etcd: &TestKvServer, args: &[&str], lines: usize) {
 }
 
 #[test]
-fn a_watch_shows_what_etcdctls_shows() {
+fn watch_output_matches_etcdctl() {
     for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let etcd = serve(version);
         for line in ["put a 1", "put b 2", "put a 3", "del a", "put c 4", "put a 5"] {
@@ -46,7 +46,7 @@ fn a_watch_shows_what_etcdctls_shows() {
 }
 
 #[test]
-fn a_watch_ends_when_nobody_reads_it() {
+fn watch_exits_when_its_stdout_closes() {
     let etcd = serve(Etcd35);
     stdout(kv(etcd.endpoint()).args(["put", "a", "1"]));
     let script = "set -o pipefail; \"$0\" kv watch a --rev 1 | head -n 3";
@@ -64,7 +64,7 @@ fn a_watch_ends_when_nobody_reads_it() {
 }
 
 #[test]
-fn lines_of_stdin_are_watched_all_at_once() {
+fn interactive_watch_runs_several_watches_from_stdin() {
     let etcd = serve(Etcd35);
     for line in ["put a 1", "put b 2"] {
         stdout(kv(etcd.endpoint()).args(super::words(line)));
@@ -81,7 +81,7 @@ fn lines_of_stdin_are_watched_all_at_once() {
 }
 
 #[test]
-fn a_watch_goes_on_at_another_member_and_misses_nothing() {
+fn watch_resumes_at_another_member_and_misses_nothing() {
     // Two servers that know nothing of each other, with the same history.
     let [first, second] = [Etcd35, Etcd35].map(serve);
     let put = |etcd: &TestKvServer, value: &str| {
@@ -108,7 +108,7 @@ fn a_watch_goes_on_at_another_member_and_misses_nothing() {
 }
 
 #[test]
-fn a_lock_has_one_holder_whichever_program_that_is() {
+fn lock_is_exclusive_between_netpipe_and_etcdctl() {
     for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let etcd = serve(version);
         let ours = || kv(etcd.endpoint());
@@ -143,7 +143,7 @@ fn a_lock_has_one_holder_whichever_program_that_is() {
 }
 
 #[test]
-fn the_status_is_the_commands_whatever_becomes_of_the_server() {
+fn lock_exits_with_the_commands_status_even_if_the_server_dies() {
     let etcd = serve(Etcd35);
     let script = format!("kill -9 {}; exit 7", etcd.pid());
     let output = super::run(kv(etcd.endpoint()).args(["lock", "l", "sh", "-c", &script]), "");
@@ -164,7 +164,7 @@ fn until_there_are(etcd: &TestKvServer, prefix: &str, count: usize) {
 }
 
 #[test]
-fn an_office_has_one_holder_and_observers_see_who() {
+fn election_has_one_leader_and_observers_see_the_leader() {
     for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let etcd = serve(version);
         let mut first = Running::start(kv(etcd.endpoint()).args(["elect", "e", "one"]));
@@ -206,7 +206,7 @@ fn a_lease_is_kept_alive_until_it_ends() {
 }
 
 #[test]
-fn a_load_is_put_and_cleaned_away() {
+fn check_perf_writes_a_load_and_cleans_up() {
     let etcd = serve(Etcd35);
     let perf = ["check", "perf", "--duration", "1s", "--auto-compact", "--auto-defrag", "--json"];
     let output = run(kv(etcd.endpoint()).args(perf), "");
@@ -221,7 +221,7 @@ fn a_load_is_put_and_cleaned_away() {
 }
 
 #[test]
-fn a_server_that_is_silent_is_left_after_a_time() {
+fn command_times_out_on_a_silent_server() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = silent.local_addr().unwrap().to_string();
     let said = super::fails(kv(&endpoint).args(["get", "a", "--command-timeout", "200ms"]), 1);
@@ -259,7 +259,7 @@ fn lived(etcd: &TestKvServer, tool: ServerProgram) -> Vec<String> {
 }
 
 #[test]
-fn etcdctl_cannot_tell_netpipe_from_etcd() {
+fn etcdctl_gets_the_same_output_from_netpipe_and_etcd() {
     for tool in RELEASES {
         let on = |version| {
             let said = lived(&serve(version), tool).into_iter().enumerate();

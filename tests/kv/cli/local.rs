@@ -67,7 +67,7 @@ fn a_hosts_own_store_answers_as_a_server_does() {
 }
 
 #[test]
-fn what_needs_a_server_says_so_and_reading_makes_no_store() {
+fn server_only_commands_are_refused_and_reading_creates_no_store() {
     let host = TempDir::new().unwrap();
     let state = host.path().join("state");
     // Without an embedded store, commands go to this host's server. --help contacts nothing.
@@ -91,7 +91,7 @@ fn script(state: &std::path::Path, script: &str) -> String {
 }
 
 #[test]
-fn a_store_that_may_only_be_read_is() {
+fn store_on_a_read_only_mount_can_be_read() {
     let host = TempDir::new().unwrap();
     let said = script(
         host.path(),
@@ -103,7 +103,7 @@ fn a_store_that_may_only_be_read_is() {
 }
 
 #[test]
-fn a_store_on_a_full_disk_is_read_and_says_why_it_is_not_written() {
+fn store_on_a_full_disk_is_readable_and_writes_report_the_cause() {
     // With 700 KiB, a fold succeeds and redb cannot close its part of the file.
     for size in ["256k", "700k"] {
         let host = TempDir::new().unwrap();
@@ -119,7 +119,7 @@ fn a_store_on_a_full_disk_is_read_and_says_why_it_is_not_written() {
 }
 
 #[test]
-fn wrong_lines_are_refused_before_anybody_is_asked() {
+fn invalid_arguments_are_refused_before_connecting() {
     for line in [
         "get",
         "get a b --prefix",
@@ -150,7 +150,7 @@ fn wrong_lines_are_refused_before_anybody_is_asked() {
 }
 
 #[test]
-fn an_empty_data_directory_is_not_the_hosts_own() {
+fn empty_data_dir_value_is_refused() {
     let host = TempDir::new().unwrap();
     let serve = || {
         let mut command = on(host.path());

@@ -31,7 +31,7 @@ fn await_cluster_version(endpoint: &str) {
 }
 
 #[test]
-fn a_member_joins_gets_its_vote_leads_and_goes() {
+fn member_add_promote_move_leader_and_remove_work() {
     let [peer_a, peer_b, client_a, client_b] = [(); 4].map(|()| free_port());
     let url_of = |port: u16| format!("http://127.0.0.1:{port}");
     let first = serve_at(

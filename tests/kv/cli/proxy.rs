@@ -65,7 +65,7 @@ impl Proxy {
 }
 
 #[test]
-fn watches_of_the_same_keys_are_one_and_miss_nothing() {
+fn identical_watches_are_coalesced_and_miss_nothing() {
     const CHANGES: usize = 40;
     for_each_cluster_kind(|mut cluster| {
         let proxy = Proxy::start(&cluster);
@@ -135,7 +135,7 @@ fn a_watch_from_the_compacted_revision_outlives_an_older_one() {
 }
 
 #[test]
-fn locks_leases_and_json_pass_and_another_member_answers() {
+fn locks_leases_and_json_pass_through_and_the_proxy_fails_over() {
     for_each_cluster_kind(|mut cluster| {
         let proxy = Proxy::start(&cluster);
         let kv = || kv_with_long_timeout(&proxy.url);
@@ -215,7 +215,7 @@ fn within_a_namespace(version: ServerProgram) -> Vec<String> {
 }
 
 #[test]
-fn a_namespace_is_that_of_etcds_proxy() {
+fn namespace_behaves_as_in_etcds_proxy() {
     let seen = within_a_namespace(NetpipeAsEtcd);
     assert_eq!(seen, within_a_namespace(Etcd35));
     assert_eq!(seen.last().unwrap(), "a\noutside\nshop/a\n3\nshop/c\n4\nz\noutside\n");
@@ -294,7 +294,7 @@ fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
 }
 
 #[test]
-fn clients_get_only_the_versions_and_ciphers_that_are_named() {
+fn proxy_accepts_only_the_configured_tls_versions_and_ciphers() {
     let member = serve(NetpipeAsEtcd);
     let data = tempfile::tempdir().unwrap();
     let tls = format!("--auto-tls --data-dir {}", data.path().display());

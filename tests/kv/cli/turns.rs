@@ -31,7 +31,7 @@ fn put(urls: &str, key: &str, value: &str) {
 }
 
 #[test]
-fn an_office_and_a_watchers_command_go_on_without_a_member() {
+fn election_and_watch_command_survive_the_loss_of_a_member() {
     for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let start = |args: &[&str]| Running::start(kv_with_long_timeout(&urls).args(args));
@@ -121,7 +121,7 @@ fn a_queue_waits_for_its_conditions() {
 }
 
 #[test]
-fn a_barrier_holds_until_it_is_opened_or_all_have_come() {
+fn barrier_blocks_until_opened_or_all_participants_arrive() {
     for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let barrier =
@@ -156,7 +156,7 @@ fn service(urls: &str, args: &[&str]) -> Command {
 }
 
 #[test]
-fn services_are_found_while_they_run() {
+fn registered_services_resolve_while_they_run() {
     for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let mut watch = Running::start(&mut service(&urls, &["watch", "shop"]));
@@ -205,7 +205,7 @@ fn services_are_found_while_they_run() {
 }
 
 #[test]
-fn a_file_has_the_values_and_its_program_is_told() {
+fn watch_renders_values_to_a_file_and_signals_its_program() {
     for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let directory = tempfile::tempdir().unwrap();
@@ -229,7 +229,7 @@ fn a_file_has_the_values_and_its_program_is_told() {
 }
 
 #[test]
-fn the_status_tells_what_is_to_be_done() {
+fn kv_status_reports_lost_members_with_advice() {
     for_each_cluster_kind(|mut cluster| {
         let status = |url: &str| run(super::kv(url).args(["status", "--json"]), "");
         let json = |output: &[u8]| serde_json::from_slice::<serde_json::Value>(output).unwrap();

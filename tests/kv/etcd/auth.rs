@@ -35,7 +35,7 @@ async fn enable(connection: &EtcdConnection) {
 }
 
 #[test]
-fn a_user_is_known_by_the_password() {
+fn client_authenticates_with_a_password() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 1);
         let urls = cluster.urls();

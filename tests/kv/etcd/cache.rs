@@ -65,7 +65,7 @@ fn a_cache_resumes_after_a_break_and_lists_again_after_a_compaction() {
 }
 
 #[test]
-fn a_cache_goes_on_at_another_member_and_knows_when_there_is_no_leader() {
+fn cache_fails_over_and_detects_a_missing_leader() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let mut cluster = Cluster::start(release, 3);
         let followed = follow(&cluster.urls());

@@ -50,7 +50,7 @@ fn leader(cluster: &Cluster) -> usize {
 
 /// The client is connected to the leader, so an election is needed during the failover.
 #[test]
-fn a_killed_member_is_not_missed() {
+fn client_fails_over_from_a_killed_leader() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let mut cluster = Cluster::start(release, 3);
         let leader = leader(&cluster);
@@ -67,7 +67,7 @@ fn a_killed_member_is_not_missed() {
 }
 
 #[test]
-fn a_hung_member_is_left() {
+fn client_fails_over_from_a_hung_member() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 3);
         // If this member was the leader, an election takes place while the client tries the next ones.
@@ -84,7 +84,7 @@ fn a_hung_member_is_left() {
 }
 
 #[test]
-fn a_store_that_is_gone_is_told() {
+fn dead_store_causes_an_error_in_bounded_time() {
     let mut cluster = Cluster::start(Etcd34, 1);
     let kv = open(&cluster, Duration::from_millis(500));
     increment(&kv);

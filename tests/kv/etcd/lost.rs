@@ -98,7 +98,7 @@ fn swap() -> Txn {
 }
 
 #[test]
-fn a_swap_without_an_answer_is_looked_up() {
+fn swap_with_a_lost_response_is_looked_up_not_repeated() {
     for release in [Etcd34, Etcd35] {
         let scene = Scene::new(release);
         let done = scene.lose_answer(swap()).unwrap();
@@ -110,7 +110,7 @@ fn a_swap_without_an_answer_is_looked_up() {
 }
 
 #[test]
-fn a_write_without_an_answer_is_looked_up() {
+fn write_with_a_lost_response_is_looked_up_not_repeated() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let scene = Scene::new(release);
         let done = scene.lose_answer(Txn::unconditional([Op::put("a", "1")])).unwrap();
@@ -143,7 +143,7 @@ fn a_write_without_an_answer_is_looked_up() {
 }
 
 #[test]
-fn a_deletion_without_an_answer_is_looked_up() {
+fn delete_with_a_lost_response_is_looked_up_not_repeated() {
     let scene = Scene::new(Etcd35);
     let revision = scene.direct.put(b"a", b"1").unwrap();
     let delete = Txn::when([Compare::mod_revision_equals("a", revision)]).then([Op::delete("a")]);
@@ -155,14 +155,14 @@ fn a_deletion_without_an_answer_is_looked_up() {
 }
 
 #[test]
-fn a_swap_that_was_lost_is_made() {
+fn lost_swap_request_is_retried() {
     let scene = Scene::new(Etcd35);
     let done = scene.lose_request(swap(), || ()).unwrap();
     assert!(done.succeeded && scene.version("a") == 1);
 }
 
 #[test]
-fn anothers_equal_write_is_not_ones_own() {
+fn identical_write_by_another_client_is_not_mistaken_for_ones_own() {
     let scene = Scene::new(Etcd35);
     let other = || assert!(scene.direct.txn(&swap()).unwrap().succeeded);
     let done = scene.lose_request(swap(), other).unwrap();
@@ -171,7 +171,7 @@ fn anothers_equal_write_is_not_ones_own() {
 }
 
 #[test]
-fn a_blind_write_that_was_lost_is_made() {
+fn lost_unconditional_write_is_retried() {
     let scene = Scene::new(Etcd35);
     let blind = Txn::unconditional([Op::put("a", "blind")]);
     let other = || assert!(scene.direct.put(b"a", b"other").is_ok());
@@ -181,7 +181,7 @@ fn a_blind_write_that_was_lost_is_made() {
 
 /// The delayed request arrives after its retry was applied and then undone.
 #[test]
-fn a_swap_that_comes_late_is_not_made_again() {
+fn delayed_swap_request_is_not_applied_twice() {
     for release in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let scene = Scene::new(release);
         let kv = scene.writer();
@@ -203,7 +203,7 @@ fn a_swap_that_comes_late_is_not_made_again() {
 
 /// Nothing reads the connection between calls, so the client must check it before it sends.
 #[test]
-fn a_connection_that_ended_in_a_pause_loses_nothing() {
+fn connection_closed_while_idle_loses_no_write() {
     let scene = Scene::new(Etcd35);
     let kv = scene.writer();
     scene.proxy.close_connections();
@@ -213,7 +213,7 @@ fn a_connection_that_ended_in_a_pause_loses_nothing() {
 }
 
 #[test]
-fn a_lease_without_an_answer_is_found() {
+fn lease_grant_and_revoke_survive_a_lost_response() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let scene = Scene::new(release);
         let kv = scene.writer();

@@ -73,13 +73,13 @@ fn the_store_conforms_on_three_members_of_etcd_3_5() {
 }
 
 #[test]
-fn the_store_conforms_on_members_of_its_own() {
+fn the_store_conforms_on_netpipes_members() {
     conforms(&Cluster::start(NetpipeAsEtcd, 1));
     conforms(&Cluster::start(NetpipeAsEtcd, 3));
 }
 
 #[test]
-fn it_is_called_within_a_runtime() {
+fn client_works_inside_a_tokio_runtime() {
     let cluster = Cluster::start(Etcd35, 1);
     let urls = cluster.urls();
     let runtime = tokio::runtime::Builder::new_current_thread().build();
@@ -112,7 +112,7 @@ fn prefixes_keep_keys_apart() {
 }
 
 #[test]
-fn nobody_answers() {
+fn open_fails_with_a_hint_if_no_endpoint_responds() {
     // A port that was free a moment ago, on an address of this test's own.
     let cluster = Cluster::start(Etcd35, 1);
     let url = cluster.urls();

@@ -40,7 +40,7 @@ impl Authority {
 }
 
 #[test]
-fn both_sides_show_certificates() {
+fn client_and_server_verify_each_others_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     let (authority, stranger) = (Authority::new(), Authority::new());

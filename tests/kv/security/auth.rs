@@ -360,13 +360,13 @@ async fn talk(port: u16) -> Vec<Exchange> {
 }
 
 #[test]
-fn etcd_and_netpipe_answer_alike() {
+fn auth_responses_match_etcd() {
     answer_alike("auth", &[]);
 }
 
 /// A signed token carries the auth revision at which it was issued.
 #[test]
-fn etcd_and_netpipe_answer_alike_to_signed_tokens() {
+fn auth_responses_match_etcd_with_signed_tokens() {
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("key");
     std::fs::write(&key, "a secret that all members share").unwrap();

@@ -15,7 +15,7 @@ fn certs(directory: &Path, more: &[&str]) -> Output {
 }
 
 #[test]
-fn the_command_tells_what_it_made() {
+fn kv_certs_lists_the_created_certificates() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("certs");
     let output = certs(&directory, &["--host", "10.0.0.1", "--days", "9", "--json"]);

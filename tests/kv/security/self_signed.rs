@@ -42,7 +42,7 @@ fn netpipe(args: &[&str]) -> std::process::Output {
 }
 
 #[test]
-fn one_certificate_is_enough_for_everything() {
+fn one_self_signed_certificate_serves_as_ca_server_and_client() {
     let directory = tempfile::tempdir().unwrap();
     let own = make(directory.path(), "own");
     let other = make(directory.path(), "other");

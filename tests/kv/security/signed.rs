@@ -64,7 +64,7 @@ async fn read(channel: &Channel, token: &str) -> String {
 }
 
 #[tokio::test]
-async fn members_of_both_take_each_others_tokens() {
+async fn etcd_and_netpipe_accept_each_others_tokens() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     make(directory, "rsa1", "genrsa -traditional");
@@ -120,7 +120,7 @@ async fn members_of_both_take_each_others_tokens() {
 }
 
 #[test]
-fn what_makes_no_signer_is_refused() {
+fn invalid_auth_token_options_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     make(directory, "one", "genpkey -algorithm RSA");

@@ -91,7 +91,7 @@ fn add_users(files: TlsEndpointConfig, port: u16) {
 }
 
 #[test]
-fn a_certificate_is_a_user() {
+fn client_certificate_authenticates_a_user() {
     let pki = tempfile::tempdir().unwrap();
     let pki = pki.path();
     make(pki, &[]);
@@ -143,7 +143,7 @@ fn a_certificate_is_a_user() {
 }
 
 #[test]
-fn a_running_member_takes_new_certificates() {
+fn running_member_reloads_new_certificates() {
     let pki = tempfile::tempdir().unwrap();
     let pki = pki.path();
     make(pki, &[]);
@@ -174,7 +174,7 @@ fn a_running_member_takes_new_certificates() {
 }
 
 #[test]
-fn a_member_is_not_reached_from_elsewhere_without_tls() {
+fn member_refuses_to_listen_beyond_loopback_without_tls() {
     let data = tempfile::tempdir().unwrap();
     let serve = |flags: &[&str]| {
         let output = std::process::Command::new(checkout::netpipe_binary())

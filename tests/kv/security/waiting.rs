@@ -103,7 +103,7 @@ async fn scene(port: u16) {
 }
 
 #[tokio::test]
-async fn a_lock_is_had_though_users_change_and_strangers_renew_no_lease() {
+async fn lock_is_granted_despite_user_changes_and_lease_renewal_needs_rights() {
     for server in [Etcd35, Netpipe].map(TestKvServer::start) {
         let port = server.address().port();
         let ended = tokio::time::timeout(Duration::from_secs(30), scene(port)).await;

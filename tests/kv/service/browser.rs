@@ -26,7 +26,7 @@ fn ask(address: &str, first: &str, lines: &str) -> (String, Vec<String>, String)
 }
 
 #[test]
-fn pages_get_what_etcds_get() {
+fn cors_and_host_whitelist_responses_match_etcd() {
     let flags = ["--cors=http://a.b:80,https://c.d:8443", "--host-whitelist=foo,::1"];
     let (ours, theirs) = (
         TestKvServer::start_with_options(Netpipe, flags),
@@ -52,7 +52,7 @@ fn pages_get_what_etcds_get() {
 }
 
 #[test]
-fn no_page_uses_a_store_unless_it_was_allowed() {
+fn browser_requests_are_refused_unless_cors_allows_them() {
     let lines = "Host: foo\r\nOrigin: http://a.b\r\n";
     let told = |program, flags: &[&str]| {
         let server = TestKvServer::start_with_options(program, flags);

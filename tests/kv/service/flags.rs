@@ -100,14 +100,14 @@ async fn filled(program: ServerProgram) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_full_store_says_so_and_still_deletes() {
+async fn full_store_raises_nospace_and_still_allows_deletes() {
     let (ours, theirs) = tokio::join!(filled(Netpipe), filled(Etcd35));
     assert_eq!(ours, theirs);
     assert_eq!(ours.last().unwrap(), "Nospace");
 }
 
 #[tokio::test]
-async fn an_idle_watch_hears_how_far_it_is() {
+async fn idle_watch_gets_progress_notifications() {
     for program in [Netpipe, Etcd35] {
         let flag = "--experimental-watch-progress-notify-interval=200ms";
         let server = TestKvServer::start_with_options(program, [flag]);
@@ -134,7 +134,7 @@ async fn an_idle_watch_hears_how_far_it_is() {
 }
 
 #[tokio::test]
-async fn limits_are_those_that_were_asked_for() {
+async fn limit_flags_take_effect_as_in_etcd() {
     let (ours, theirs) = tokio::join!(answers(Netpipe), answers(Etcd35));
     assert_eq!(ours, theirs);
     assert_eq!(ours[1], "done");

@@ -65,7 +65,7 @@ fn names(listed: &str) -> usize {
 }
 
 #[test]
-fn members_find_each_other_at_another_store() {
+fn members_discover_each_other_through_another_store() {
     for program in [Netpipe, Etcd35] {
         let known = TestKvServer::start(program);
         let told = Command::new(netpipe())
@@ -195,7 +195,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
 }
 
 #[test]
-fn members_find_each_other_at_a_store_with_tls() {
+fn members_discover_each_other_through_a_store_with_tls() {
     let data = tempfile::tempdir().unwrap();
     let (data, all) = (data.path(), free_loopback_addresses(6));
     let ip = all[0].ip().to_string();

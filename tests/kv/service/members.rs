@@ -13,7 +13,7 @@ use crate::etcd::cluster::Cluster;
 use crate::server::{Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 #[test]
-fn the_smallest_quota_counts_for_all() {
+fn smallest_member_quota_applies_to_the_whole_cluster() {
     for release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start_with_options(*release, 3, "http", |member| match member {
             0 => vec!["--quota-backend-bytes=8000000".into()],
@@ -29,7 +29,7 @@ fn the_smallest_quota_counts_for_all() {
 }
 
 #[test]
-fn a_stream_that_is_refused_has_the_status_of_that() {
+fn refused_stream_gets_the_same_http_status_as_in_etcd() {
     let body = r#"{"ID":"1"}"#;
     let told = ServerProgram::NEWEST_ETCD_AND_NETPIPE.iter().map(|release| {
         let mut cluster = Cluster::start(*release, 3);
@@ -51,7 +51,7 @@ fn a_stream_that_is_refused_has_the_status_of_that() {
 }
 
 #[test]
-fn a_socket_is_one_of_the_places_to_listen_at() {
+fn member_listens_on_a_unix_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv.sock");
     let url = format!("unix://{}", path.display());
@@ -67,7 +67,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
 }
 
 #[test]
-fn a_key_that_cannot_be_used_is_refused_with_what_can() {
+fn unsupported_key_type_is_refused_with_the_supported_ones() {
     let directory = tempfile::tempdir().unwrap();
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| {
         let path = directory.path().join(name);

@@ -87,7 +87,7 @@ fn health_and_version_are_those_of_etcd() {
 }
 
 #[test]
-fn metrics_have_the_names_of_etcds() {
+fn metric_names_match_etcd() {
     let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
     let kinds = |server: &TestKvServer| -> std::collections::BTreeMap<String, String> {
         let text = send_http_request(server.endpoint(), "GET", "/metrics", "").body;
@@ -164,7 +164,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
 
 /// etcd 3.5 makes these changes too, but reports a timeout for each.
 #[test]
-fn a_downgrade_is_noted_until_it_is_cancelled() {
+fn downgrade_stays_in_progress_until_cancelled() {
     let server = TestKvServer::start(Netpipe);
     let enable = r#"{"action":"ENABLE","version":"3.4.0"}"#;
     let cancel = r#"{"action":"CANCEL"}"#;

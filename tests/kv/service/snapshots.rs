@@ -154,19 +154,19 @@ fn moves(from: ServerProgram, to: ServerProgram) {
 }
 
 #[test]
-fn etcd_goes_on_with_what_netpipe_saved() {
+fn etcd_restores_netpipes_snapshots() {
     moves(Netpipe, Etcd35);
     moves(Netpipe, Etcd34);
 }
 
 #[test]
-fn netpipe_goes_on_with_what_etcd_saved() {
+fn netpipe_restores_etcds_snapshots() {
     moves(Etcd35, Netpipe);
     moves(Etcd34, Netpipe);
 }
 
 #[test]
-fn a_copied_database_is_taken_if_asked() {
+fn database_without_a_hash_is_restored_only_with_skip_hash_check() {
     let server = TestKvServer::start(Netpipe);
     ask(&server, "put a 1");
     let data = TempDir::new().unwrap();

@@ -33,7 +33,7 @@ fn host() -> Host {
 }
 
 #[test]
-fn mistakes_in_topology_files() {
+fn each_topology_error_is_reported_with_position_and_hint() {
     let host = host();
     let before = host.snapshot();
     let mut all: Vec<String> = Vec::new();
@@ -50,7 +50,7 @@ fn mistakes_in_topology_files() {
 }
 
 #[test]
-fn files_that_are_no_text_or_too_much_of_it() {
+fn binary_and_oversized_files_are_refused() {
     let host = host();
     let before = host.snapshot();
     let bomb = {
@@ -112,7 +112,7 @@ fn files_that_are_no_text_or_too_much_of_it() {
 }
 
 #[test]
-fn all_mistakes_are_told_at_once() {
+fn all_errors_of_a_file_are_reported_at_once() {
     let host = host();
     let before = host.snapshot();
     let run = plan(
@@ -133,7 +133,7 @@ fn all_mistakes_are_told_at_once() {
 }
 
 #[test]
-fn what_cannot_be_told_from_the_file_alone() {
+fn bad_arguments_unreadable_files_and_missing_targets_are_reported() {
     let host = host();
     let before = host.snapshot();
     host.netpipe("apply -f none.yaml").status(4).stderr_has("cannot read `none.yaml`");

@@ -24,17 +24,17 @@ use judge::{BrokenRule, HistoryJudge};
 const SHRINKING: u64 = 180;
 
 #[test]
-fn a_short_run_of_commands_and_files() {
+fn fixed_seed_history_of_commands_and_files_matches_the_model() {
     play_seeds(7, 1, 14, false);
 }
 
 #[test]
-fn a_short_run_with_hooks() {
+fn fixed_seed_history_with_hooks_matches_the_model() {
     play_seeds(3, 1, 6, true);
 }
 
 #[test]
-fn new_seeds_of_commands_and_files() {
+fn random_histories_of_commands_and_files_match_the_model() {
     if let Some(open_guards) = play_seeds(unix_now(), 10, 25, false) {
         assert_eq!(
             open_guards.len(),
@@ -45,7 +45,7 @@ fn new_seeds_of_commands_and_files() {
 }
 
 #[test]
-fn new_seeds_with_hooks() {
+fn random_histories_with_hooks_match_the_model() {
     play_seeds(unix_now(), 4, 20, true);
 }
 

@@ -20,7 +20,7 @@ const ROUNDS: u64 = 30;
 const MOST_FOR_ONE_AGENT: usize = 7;
 
 #[test]
-fn the_host_becomes_whole_again() {
+fn host_recovers_from_random_damage() {
     let seed = env_number("NETPIPE_TEST_SEED").unwrap_or_else(|| fastrand::u64(..1_000_000));
     eprintln!("NETPIPE_TEST_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);

@@ -8,7 +8,7 @@ use crate::checkout::{repo_root, require_env_var};
 use crate::support::{Host, TestCommand};
 
 #[test]
-fn the_image_is_built_of_what_is_here() {
+fn dockerfile_copies_everything_that_cargo_needs() {
     let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
     let stages: Vec<_> = text.lines().filter(|line| line.starts_with("FROM ")).collect();
     assert_eq!(stages.len(), 2, "{stages:?}");
@@ -63,7 +63,7 @@ fn the_image_is_built_of_what_is_here() {
 }
 
 #[test]
-fn every_project_is_whole() {
+fn every_example_project_is_valid_and_has_a_readme() {
     let directory = repo_root().join("examples/compose/provider");
     let host = Host::new();
     let mut count = 0;
@@ -90,7 +90,7 @@ fn every_project_is_whole() {
 }
 
 #[test]
-fn the_projects_of_the_page_are_ones_that_compose_takes() {
+fn compose_accepts_the_projects_in_the_manual() {
     let read = |name| fs::read_to_string(repo_root().join("docs").join(name)).unwrap();
     let pages = ["compose.md", "compose-networks.md", "reference-compose.md"];
     let text = pages.map(read).concat();

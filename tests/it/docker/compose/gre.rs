@@ -106,7 +106,7 @@ fn links(host: &Host) -> String {
 }
 
 #[test]
-fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
+fn compose_up_fails_if_the_kernel_lacks_the_tunnel_kind() {
     if !needs_no("gretap") {
         return;
     }

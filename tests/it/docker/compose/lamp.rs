@@ -28,7 +28,7 @@ fn answers(project: &Project<'_>) {
 }
 
 #[test]
-fn a_private_network_lives_and_goes_with_its_project() {
+fn private_network_is_created_and_removed_with_its_project() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);

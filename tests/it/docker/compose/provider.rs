@@ -24,7 +24,7 @@ services:
 }
 
 #[test]
-fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
+fn dependent_services_get_variables_and_a_second_up_changes_nothing() {
     let engine = Engine::docker();
     let host = engine.host();
     let options = "bridge: br-prov, network: prov, subnet: [10.52.0.0/24, 'fd52::/64'], \
@@ -69,7 +69,7 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
 }
 
 #[test]
-fn what_cannot_be_made_fails_up_with_its_reason() {
+fn invalid_provider_options_fail_up_with_the_reason() {
     let engine = Engine::docker();
     let host = engine.host();
     for (options, says) in [
@@ -94,7 +94,7 @@ fn what_cannot_be_made_fails_up_with_its_reason() {
 }
 
 #[test]
-fn what_two_projects_share_goes_with_the_last_of_them() {
+fn shared_objects_are_removed_with_the_last_project() {
     let engine = Engine::docker();
     let host = engine.host();
     let options = "bridge: br-both, network: both, subnet: 10.55.0.0/24, address: auto";
@@ -122,7 +122,7 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
 }
 
 #[test]
-fn what_is_in_use_goes_with_its_last_use() {
+fn objects_in_use_are_removed_after_their_last_user() {
     let engine = Engine::docker();
     let host = engine.host();
     let project =
@@ -179,7 +179,7 @@ fn a_dry_run_of_compose_changes_nothing() {
 
 /// A stack manager runs Compose, and so the provider, in its own container.
 #[test]
-fn a_provider_in_a_container_says_that_it_is_not_on_the_host() {
+fn provider_refuses_to_run_in_a_container() {
     let engine = Engine::docker();
     import_image(&engine, &engine.host());
     let socket = engine.url.strip_prefix("unix://").unwrap();

@@ -25,7 +25,7 @@ services:
 }
 
 #[test]
-fn hooks_alone_wire_a_service_and_unwire_it() {
+fn hooks_alone_attach_and_detach_a_service() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
@@ -96,7 +96,7 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
 
 /// The sidecar has the engine's socket at a path that the host does not have.
 #[test]
-fn an_updated_service_gets_its_link_back() {
+fn repair_reattaches_a_recreated_service() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);

@@ -6,7 +6,7 @@ use crate::docker::engine::Engine;
 use crate::support::ovs;
 
 #[test]
-fn tenants_on_an_open_vswitch_never_meet() {
+fn tenants_on_open_vswitch_are_isolated() {
     let datapath = if ovs::has_kernel_datapath() { "" } else { "netdev" };
     let engine = Engine::docker();
     let host = engine.host();

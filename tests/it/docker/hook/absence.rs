@@ -107,7 +107,7 @@ fn removed_names_stay_private(
 }
 
 #[test]
-fn names_stay_private_until_the_containers_are_given_back() {
+fn names_never_leak_upstream_until_dockers_dns_is_restored() {
     if !needs("nftables") {
         return;
     }
@@ -165,7 +165,7 @@ fn names_stay_private_until_the_containers_are_given_back() {
 }
 
 #[test]
-fn before_docker_28_a_containers_first_query_is_netpipes_too() {
+fn first_query_usually_reaches_netpipe_before_docker_28() {
     if !needs("nftables") {
         return;
     }

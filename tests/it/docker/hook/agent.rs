@@ -54,7 +54,7 @@ impl Drop for Agent<'_> {
 }
 
 #[test]
-fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
+fn agent_restores_links_and_frees_addresses_of_removed_containers() {
     let ready = HookFixture::new();
     let name = ready.container_name("web");
     ready.docker(&["run", "-d", "--name", &name, "local/busybox"]).status(0);
@@ -81,7 +81,7 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
 }
 
 #[test]
-fn there_is_one_on_a_host() {
+fn second_agent_on_a_host_is_refused() {
     let ready = HookFixture::new();
     ready.try_netpipe("agent status").status(1).stderr_has("no agent is running");
     let _agent = Agent::start(&ready);

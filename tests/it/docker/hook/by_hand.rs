@@ -3,7 +3,7 @@
 use super::HookFixture;
 
 #[test]
-fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
+fn manual_attachments_return_at_restart_beside_new_docker_networks() {
     let ready = HookFixture::new();
     ready.run_container("web", "label", &[]).status(0);
     let (name, network) = (ready.container_name("web"), ready.container_name("net"));
@@ -23,7 +23,7 @@ fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
 
 /// The container's start did not request these links, so their failure must not block it.
 #[test]
-fn one_that_cannot_be_made_keeps_no_container_from_starting() {
+fn failing_manual_attachment_does_not_block_the_container_start() {
     let ready = HookFixture::new();
     ready.run_container("web", "label", &[]).status(0);
     let name = ready.container_name("web");

@@ -53,7 +53,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
+fn lease_is_ready_at_start_and_renewed_by_a_background_process() {
     skip_unless_docker_28();
     let ready = HookFixture::new();
     let _server = Server::start(&ready);
@@ -87,7 +87,7 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
 }
 
 #[test]
-fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() {
+fn container_restarts_without_a_dhcp_server_and_agent_adds_the_address() {
     let ready = HookFixture::new();
     let server = Server::start_with_lease(&ready, 20);
     let _agent = Agent::start(&ready);

@@ -26,7 +26,7 @@ fn run_docker(ready: &HookFixture, name: &str) -> RunOutput {
 }
 
 #[test]
-fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
+fn container_unknown_to_the_other_engine_keeps_its_link() {
     let (ready, podman) = (HookFixture::new(), Podman::new());
     let name = podman.class.as_str();
     run(&ready, &podman, "lan").status(0);
@@ -59,7 +59,7 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
 }
 
 #[test]
-fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
+fn container_inherits_the_address_of_a_removed_one_from_the_other_engine() {
     let (ready, podman) = (HookFixture::new(), Podman::new());
     let name = podman.class.as_str();
     run(&ready, &podman, "lan").status(0);
@@ -71,7 +71,7 @@ fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
 }
 
 #[test]
-fn podman_has_annotations_for_labels() {
+fn label_device_on_podman_fails_with_a_hint_to_use_annotations() {
     let (ready, podman) = (HookFixture::new(), Podman::new());
     run(&ready, &podman, "label").status(126).stderr_has("`--annotation netpipe.attach=");
 }

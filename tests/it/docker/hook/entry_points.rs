@@ -115,7 +115,7 @@ pub(super) fn run_script(site: &PrivateHookFixture, script: &str) {
 }
 
 #[test]
-fn every_label_works_or_is_warned_of() {
+fn every_label_works_or_causes_a_warning() {
     skip_unless_docker_28();
     let checks = format!("reference={}/docs/reference.md{CHECKS}", checkout::REPO_ROOT);
     std::thread::scope(|scope| {

@@ -3,7 +3,7 @@
 use super::HookFixture;
 
 #[test]
-fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
+fn invalid_label_fails_the_start_with_its_position_and_leaves_nothing() {
     let ready = HookFixture::new();
     let before = ready.host.dump_store();
     let long = format!("netpipe.attach={}", "x".repeat(70_000));
@@ -47,7 +47,7 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
 }
 
 #[test]
-fn an_optional_link_keeps_no_container_from_starting() {
+fn failing_optional_link_does_not_block_the_container_start() {
     let ready = HookFixture::new();
     let labels = ["--label", "netpipe.optional=true", "--label", "netpipe.attach=nowhere9 none"];
     ready.run_container("web", "label", &labels).status(0);
@@ -55,7 +55,7 @@ fn an_optional_link_keeps_no_container_from_starting() {
 }
 
 #[test]
-fn it_gets_all_its_links_or_none() {
+fn container_gets_all_its_links_or_none() {
     let ready = HookFixture::new();
     let bridge = &ready.class;
     ready.netpipe(&format!("ip reserve {bridge} 10.7.0.8"));
@@ -70,7 +70,7 @@ fn it_gets_all_its_links_or_none() {
 
 /// An image's author must not decide which of the host's networks its containers get.
 #[test]
-fn those_of_an_image_have_no_effect() {
+fn attach_label_of_an_image_is_ignored() {
     let ready = HookFixture::new();
     let image = format!("local/{}", ready.class);
     let label = format!("LABEL netpipe.attach='{} 10.7.0.5/24'", ready.class);
@@ -89,7 +89,7 @@ fn those_of_an_image_have_no_effect() {
 
 /// With netpipe as the default runtime, every container of the host has the hook.
 #[test]
-fn a_container_that_asks_for_nothing_starts_without_a_store() {
+fn container_that_requests_no_link_starts_without_a_store() {
     let ready = HookFixture::new();
     ready.run_container("web", "label", &[]).status(0);
     let name = ready.container_name("web");
@@ -110,7 +110,7 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
 
 /// In containerd's store of images, which Docker 29 uses, a rebuild removes the image of existing containers.
 #[test]
-fn they_count_as_before_when_the_image_is_gone() {
+fn labels_apply_unchanged_after_the_image_is_removed() {
     let ready = HookFixture::new();
     let (image, model) = (format!("local/{}", ready.class), ready.container_name("model"));
     let (web, device) = (ready.container_name("web"), format!("netpipe/{}=label", ready.class));

@@ -4,7 +4,7 @@ use super::HookFixture;
 use crate::docker::engine::skip_unless_docker_28;
 
 #[test]
-fn an_address_is_there_before_the_first_instruction_and_stays() {
+fn address_is_set_before_the_first_instruction_and_survives_restarts() {
     skip_unless_docker_28();
     let ready = HookFixture::new();
     ready.run_container("web", "lan", &["--network", "none"]).status(0);
@@ -31,7 +31,7 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
 }
 
 #[test]
-fn what_it_no_longer_asks_for_goes() {
+fn links_that_are_no_longer_requested_are_removed() {
     let ready = HookFixture::new();
     let attach = |text: &str| format!("netpipe.attach={text}");
     let bridge = ready.class.clone();
@@ -51,7 +51,7 @@ fn what_it_no_longer_asks_for_goes() {
 }
 
 #[test]
-fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
+fn new_container_with_the_same_name_gets_no_unrequested_link() {
     let ready = HookFixture::new();
     ready.run_container("web", "lan", &["--network", "none"]).status(0);
     let name = ready.container_name("web");
@@ -69,7 +69,7 @@ fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
 /// Some tools rename the old container, start the new one, and only then remove the old one. Others
 /// stop it first.
 #[test]
-fn a_container_that_was_put_aside_hands_over_what_it_had() {
+fn renamed_container_hands_its_address_to_its_replacement() {
     for stops in [true, false] {
         let ready = HookFixture::new();
         let address = ["--label", "netpipe.address=10.7.0.9/24"];
@@ -90,7 +90,7 @@ fn a_container_that_was_put_aside_hands_over_what_it_had() {
 }
 
 #[test]
-fn a_container_that_was_put_aside_keeps_its_link_if_the_next_one_does_not_start() {
+fn renamed_container_keeps_its_link_if_its_replacement_fails_to_start() {
     let ready = HookFixture::new();
     let own = ["--label", "netpipe.address=10.7.0.9/24"];
     let taken = ["--label", "netpipe.address=10.7.0.8/24"];

@@ -106,7 +106,7 @@ fn the_agents_line_goes_with_the_last_link_to_it(
 }
 
 #[test]
-fn without_netpipes_server_the_file_lists_the_networks_servers() {
+fn resolv_conf_lists_the_networks_servers_without_netpipes_dns() {
     let site = PrivateHookFixture::new(None);
     let set = |options: &str| {
         let line = format!("network add lan --bridge br7 --subnet 10.7.0.0/24 --exact {options}");
@@ -137,7 +137,7 @@ fn without_netpipes_server_the_file_lists_the_networks_servers() {
 }
 
 #[test]
-fn a_container_asks_the_agent_first() {
+fn container_queries_the_agents_dns_server_first() {
     let site = PrivateHookFixture::new(None);
     site.netpipe("bridge add br7 --address 10.7.0.1/24").status(0);
     let call = site.host.command("agent").env("NETPIPE_ENGINE", &site.engine.url);

@@ -20,7 +20,7 @@ fn await_services(ready: &HookFixture, wanted: &str) {
 }
 
 #[test]
-fn a_container_with_the_label_is_found_while_it_runs() {
+fn container_with_a_service_label_is_listed_while_running() {
     let store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url));
     let agent = Agent::start(&ready);
@@ -54,7 +54,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
 }
 
 #[test]
-fn agents_hear_who_comes_and_who_is_gone() {
+fn agents_report_hosts_that_join_and_leave() {
     let store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url.clone()));
     let mut agent = Agent::start(&ready);

@@ -55,7 +55,7 @@ impl Drop for Podman {
 }
 
 #[test]
-fn an_annotation_alone_is_enough() {
+fn annotation_alone_attaches_a_podman_container() {
     assert!(Path::new(&require_env_var("NETPIPE_TEST_HOOKS")).is_dir());
     let podman = Podman::new();
     let name = podman.class.as_str();
@@ -85,7 +85,7 @@ fn an_annotation_alone_is_enough() {
 }
 
 #[test]
-fn a_container_needs_no_image() {
+fn rootfs_container_without_an_image_is_attached() {
     let podman = Podman::new();
     let rootfs = podman.host.directory().join("rootfs");
     fs::create_dir(&rootfs).unwrap();

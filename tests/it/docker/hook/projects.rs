@@ -81,11 +81,11 @@ fn projects_keep_their_names(docker: &str) {
 }
 
 #[test]
-fn a_name_stays_in_its_project_and_a_job_has_its_services_rights() {
+fn names_are_scoped_to_their_project_and_jobs_get_their_services_access() {
     projects_keep_their_names("NETPIPE_TEST_DOCKER28");
 }
 
 #[test]
-fn before_docker_28() {
+fn names_are_scoped_to_their_project_before_docker_28() {
     projects_keep_their_names("NETPIPE_TEST_DOCKER20");
 }

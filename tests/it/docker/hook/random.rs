@@ -57,7 +57,7 @@ fn agent(ready: &HookFixture, before: Option<Child>) -> Option<Child> {
 }
 
 #[test]
-fn at_the_end_engine_kernel_and_records_agree() {
+fn engine_kernel_and_records_agree_after_random_starts_and_kills() {
     let ready = HookFixture::new();
     add_killer(&ready);
     let mut random = fastrand::Rng::with_seed(16);

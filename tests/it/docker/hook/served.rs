@@ -108,7 +108,7 @@ docker rm -f web db
 "#;
 
 #[test]
-fn a_device_gives_the_way_out_and_a_label_the_ports() {
+fn device_gives_outbound_access_and_a_label_publishes_ports() {
     run_script(&[BEGIN, LAN_SETUP_SCRIPT, SCENE]);
 }
 

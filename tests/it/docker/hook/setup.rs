@@ -16,7 +16,7 @@ fn find<'a>(checks: &'a Value, name: &str) -> &'a Value {
 }
 
 #[test]
-fn setup_says_what_this_docker_takes() {
+fn setup_reports_that_docker_and_podman_support_devices() {
     let ready = HookFixture::new();
     let offer = "takes `--device netpipe/net=NETWORK`";
     let version = ready.docker(&["version", "--format", "{{.Server.Version}}"]).out;

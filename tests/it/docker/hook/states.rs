@@ -8,7 +8,7 @@ use crate::checkout;
 use crate::support::Host;
 
 #[test]
-fn it_ends_at_once_with_a_clear_word() {
+fn hook_fails_with_a_clear_error_on_an_invalid_state() {
     let host = Host::new();
     let bundle = host.directory().join("bundle");
     std::fs::create_dir(&bundle).unwrap();
@@ -37,7 +37,7 @@ fn it_ends_at_once_with_a_clear_word() {
 
 /// The engine shows the hook's output only if the hook fails.
 #[test]
-fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
+fn failure_of_an_optional_link_is_logged_to_syslog() {
     let host = Host::new();
     let id = "a".repeat(64);
     let directory = host.directory().join(&id);
@@ -86,7 +86,7 @@ fn podmans_images_are_found_beside_the_root_file_system() {
 
 /// As Docker's default runtime, netpipe also runs for plugins and build steps.
 #[test]
-fn what_asks_for_nothing_starts_whatever_is_wrong() {
+fn container_that_requests_no_link_starts_despite_hook_errors() {
     let host = Host::new();
     let (id, top) = ("a".repeat(64), host.directory().display().to_string());
     let runtime = host.directory().join("netpipe-runc");

@@ -8,7 +8,7 @@ use super::{Engine, HookFixture};
 use crate::support::TestEtcd;
 
 #[test]
-fn a_container_gets_back_what_it_had_and_nothing_new() {
+fn store_outage_allows_recorded_links_but_no_new_ones() {
     let mut store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url.clone()));
     ready.run_container("web", "lan", &["--network", "none"]).status(0);
@@ -48,7 +48,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
 }
 
 #[test]
-fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
+fn agent_restores_a_link_and_updates_the_store_after_the_outage() {
     let mut store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url.clone()));
     let name = ready.container_name("web");

@@ -140,7 +140,7 @@ fn survives_everything(site: &PrivateHookFixture, ways: &[Way<'_>]) {
 }
 
 #[test]
-fn containers_of_todays_docker_are_connected_at_every_start() {
+fn containers_of_current_docker_are_connected_at_every_start() {
     let site = PrivateHookFixture::new(Some(require_env_var("NETPIPE_ENGINE_PATH")));
     let label = "netpipe.attach=br7 10.7.0.98/24";
     survives_everything(

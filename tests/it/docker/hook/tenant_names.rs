@@ -164,7 +164,7 @@ fn names_resolve_while_the_agent_is_stopped(
 }
 
 #[test]
-fn every_way_in_has_names_at_its_first_instruction() {
+fn names_resolve_from_the_first_instruction_at_every_entry_point() {
     let site = start_fixture();
     for line in [
         "shop --tenant acme --subnet 10.1.0.0/24",

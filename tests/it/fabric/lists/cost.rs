@@ -45,7 +45,7 @@ fn is_about_web(text: &str) -> bool {
 }
 
 #[test]
-fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names() {
+fn lists_add_no_store_writes_and_other_hosts_get_only_routes_and_names() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
     let _stays = scene.start_container(1, "shop", 5);

@@ -99,7 +99,7 @@ fn packets_agree_with_the_model() {
 }
 
 #[test]
-fn kept_connections_end_when_a_change_forbids_them() {
+fn open_connections_close_when_a_change_forbids_them() {
     on_a_fabric(|scene| matrix::run_open_connection_matrix(scene, CONTAINERS, 2));
 }
 
@@ -111,6 +111,6 @@ fn explore() {
 }
 
 #[test]
-fn the_seed_of_ci_has_each_kind_of_peer() {
+fn ci_seed_covers_each_kind_of_peer() {
     matrix::assert_seed_has_each_kind_of_peer(&[CONTAINERS, 9]);
 }

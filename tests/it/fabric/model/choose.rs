@@ -379,7 +379,7 @@ impl Draw {
 }
 
 #[test]
-fn a_seed_has_one_plan_which_is_read_back_from_its_text() {
+fn plan_is_deterministic_per_seed_and_round_trips_through_text() {
     for seed in 0..200 {
         let drawn = generate_plan(seed);
         assert_eq!(drawn, generate_plan(seed));

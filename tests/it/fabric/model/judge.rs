@@ -296,7 +296,7 @@ pub mod tests {
     }
 
     #[test]
-    fn one_packet_breaks_the_rules_of_every_moment() {
+    fn judge_detects_one_packet_that_violates_an_invariant() {
         let (own, foreign) = (packet((2, 'a'), (1, 'a')), packet((2, 'b'), (1, 'a')));
         let (state, _) = build_state_after("heal");
         assert_eq!(violated_rule(check_invariants(&state, &[own].into())), "none");
@@ -320,7 +320,7 @@ pub mod tests {
     }
 
     #[test]
-    fn both_directions_and_the_right_name_are_needed() {
+    fn judge_requires_both_directions_and_the_right_dns_answer() {
         let (state, addresses) = build_state_after("attach h3 c3 b1 auto");
         let both = [packet((1, 'a'), (2, 'a')), packet((2, 'a'), (1, 'a'))];
         let named = Arrival { port: lists::GROUP_PORT, ..both[1] };
@@ -336,7 +336,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_list_is_judged_in_both_directions() {
+    fn judge_checks_access_lists_in_both_directions() {
         let (state, addresses) = build_state_after("heal");
         let both = [packet((1, 'a'), (2, 'a')), packet((2, 'a'), (1, 'a'))];
         let at = |port, packet| Arrival { port, ..packet };
@@ -381,7 +381,7 @@ pub mod tests {
     }
 
     #[test]
-    fn an_address_is_lost_only_to_a_rival_after_the_store_has_forgotten() {
+    fn judge_excuses_a_lost_address_only_for_a_conflict_after_data_loss() {
         let (mut state, mut addresses) = build_state_after("heal");
         addresses.insert(2, [IP].into());
         state.guests.get_mut(&2).unwrap().ips = [IP].into();
@@ -395,7 +395,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_number_of_two_tenants_is_found() {
+    fn judge_detects_a_duplicate_tenant_number() {
         let mut numbers = BTreeSet::from([(1, "a".into()), (2, "b".into())]);
         assert_eq!(violated_rule(check_unique_tenant_numbers(&numbers)), "none");
         numbers.insert((1, "c".into()));

@@ -203,7 +203,7 @@ impl BackgroundLookups {
 }
 
 #[test]
-fn a_strangers_answer_and_a_denial_are_found() {
+fn judge_detects_a_leaked_query_and_a_wrongly_empty_answer() {
     let (public, own) = ([STAND_IN.into()], IpAddr::from([10, 1, 0, 2]));
     assert!(!is_wrong("c1", false, None, &public));
     assert!(!is_wrong("c1", true, None, &[]));

@@ -31,24 +31,24 @@ const SHRINKING: u64 = 240;
 const SEEDS: [u64; 3] = [15, 16, 17];
 
 #[test]
-fn a_fabric_in_etcd_keeps_its_promises() {
+fn random_run_on_etcd_keeps_the_invariants() {
     try_seed(SEEDS[0]);
 }
 
 #[test]
-fn so_does_one_of_members() {
+fn random_run_on_members_keeps_the_invariants() {
     try_seed(SEEDS[1]);
 }
 
 #[test]
-fn so_it_does_under_the_other_faults() {
+fn random_run_with_the_remaining_faults_keeps_the_invariants() {
     try_seed(SEEDS[2]);
 }
 
 /// Signals each process of the only manager and of the other host, before and after a service is
 /// removed.
 #[test]
-fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
+fn no_restart_kill_or_freeze_causes_a_wrong_dns_answer() {
     let strikes = step::SIGNAL_ACTIONS.map(|(.., word)| format!("{word} h1; {word} h2; heal"));
     let steps = format!(
         "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c2 a1 auto; attach h1 c4 a1 auto; \
@@ -60,7 +60,7 @@ fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
 }
 
 #[test]
-fn those_seeds_have_each_command_and_fault() {
+fn ci_seeds_cover_each_command_and_fault() {
     let all = SEEDS.map(|seed| choose::generate_plan(seed).to_string()).concat();
     let verbs = step::HOST_ACTION_NAMES.iter().map(|(_, word)| *word);
     let strikes = step::SIGNAL_ACTIONS.iter().map(|(.., word)| *word);
@@ -75,7 +75,7 @@ fn those_seeds_have_each_command_and_fault() {
 }
 
 #[test]
-fn those_seeds_have_containers_with_access_lists() {
+fn ci_seeds_cover_containers_with_access_lists() {
     let steps = SEEDS.map(|seed| choose::generate_plan(seed).steps).concat();
     let guarded = steps.iter().filter(|step| {
         matches!(step.action, step::ModelAction::Attach(_, name, network, _)
@@ -85,7 +85,7 @@ fn those_seeds_have_containers_with_access_lists() {
 }
 
 #[test]
-fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
+fn ci_seeds_cover_backends_and_healing_while_a_host_is_drained() {
     let steps = SEEDS.map(|seed| choose::generate_plan(seed).steps).concat();
     let (mut backends, mut drained, mut heals) = (0, 0, 0);
     for step in steps {

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_too_many_or_too_few_is_found() {
+    fn judge_detects_an_extra_or_missing_backend() {
         for (steps, right, wrong) in [
             ("heal", &[1, 2][..], &[1][..]),
             ("drain h2", &[1], &[1, 2]),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_gets_the_highest_address_only_after_a_recovery_and_before_the_service() {
+    fn judge_excuses_a_taken_service_address_only_after_a_recovery() {
         let attach = ModelPlan::parse("members 3: attach h1 c3 a1 auto").steps[0].action;
         for (steps, is_excused) in [
             ("detach c1; detach c2; recover h1; heal", true),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn another_address_is_found() {
+    fn judge_detects_a_changed_service_address() {
         let (state, addresses) = build_state_after("heal");
         let asker = select_senders(&state, &addresses)[0];
         let verdict = |ip| violated_rule(check_dns_response(&state, asker, || Some(vec![ip])));

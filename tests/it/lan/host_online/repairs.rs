@@ -27,7 +27,7 @@ impl Server {
 }
 
 #[test]
-fn filtering_keeps_the_hosts_vlans_and_gives_them_back() {
+fn filtering_keeps_the_hosts_vlans_and_detach_restores_the_vlan_table() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }
@@ -53,7 +53,7 @@ fn filtering_keeps_the_hosts_vlans_and_gives_them_back() {
 }
 
 #[test]
-fn a_bridge_in_no_vlan_keeps_its_untagged_frames() {
+fn filtering_keeps_untagged_traffic_of_a_bridge_without_a_vlan() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -182,7 +182,7 @@ fn a_vlan_interface_that_comes_after_filtering_gets_its_traffic() {
 }
 
 #[test]
-fn a_vlan_that_the_host_shares_with_a_container_returns_late() {
+fn a_host_vlan_shared_with_a_container_works_when_recreated_late() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }
@@ -235,7 +235,7 @@ fn vlans_stay_apart_while_filtering_stays_off() {
 }
 
 #[test]
-fn a_trunk_returns_if_the_hosts_gateway_is_behind_it() {
+fn repair_restores_a_trunk_that_carries_the_hosts_gateway() {
     if !needs("vlan_filtering") || !needs("vlan") || !needs("vxlan") {
         return;
     }
@@ -261,7 +261,7 @@ fn a_trunk_returns_if_the_hosts_gateway_is_behind_it() {
 }
 
 #[test]
-fn a_tunnel_returns_without_a_route_that_takes_the_hosts_lan() {
+fn repair_restores_a_tunnel_without_routes_that_shadow_the_hosts_lan() {
     if !needs("gre") {
         return;
     }
@@ -281,7 +281,7 @@ fn a_tunnel_returns_without_a_route_that_takes_the_hosts_lan() {
 }
 
 #[test]
-fn open_vswitch_keeps_the_remote_behind_which_the_gateway_is() {
+fn open_vswitch_keeps_the_tunnel_peer_that_leads_to_the_gateway() {
     if !needs("openvswitch") || !needs("vxlan") {
         return;
     }

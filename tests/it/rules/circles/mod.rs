@@ -41,7 +41,7 @@ fn circles_in(files: &Files) -> Vec<String> {
 }
 
 #[test]
-fn no_modules_import_each_other_in_a_circle() {
+fn modules_have_no_import_cycles() {
     let circles = |name| (name, circles_in(&files(format!("crates/{name}/src"), ".rs")));
     let mut found = Vec::from(CRATES.map(circles));
     found.retain(|(_, circles)| !circles.is_empty());
@@ -62,7 +62,7 @@ fn sample(files: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[test]
-fn only_admit_may_call_the_caller_of_its_folder() {
+fn only_validate_may_import_converge_which_imports_its_folder() {
     let converge = ("converge.rs", "use crate::room::a;");
     let call = "use crate::converge;";
     assert_eq!(sample(&[converge, ("room/validate.rs", call)]), [""; 0]);
@@ -70,7 +70,7 @@ fn only_admit_may_call_the_caller_of_its_folder() {
 }
 
 #[test]
-fn every_form_of_import_closes_a_circle() {
+fn every_form_of_import_counts_towards_a_cycle() {
     for (text, written) in [
         ("use crate::room::b;", "crate::room::b"),
         ("use crate::{room::{b::{self}}, x};", "crate::room::b"),
@@ -91,7 +91,7 @@ fn every_form_of_import_closes_a_circle() {
 }
 
 #[test]
-fn parents_comments_strings_and_other_crates_close_no_circle() {
+fn parents_comments_strings_and_other_crates_create_no_cycle() {
     for text in [
         "use super::OfParent; pub(in crate::room) struct Own;",
         "/// [`super::b`]\nfn f() {} // use super::b;",
@@ -104,7 +104,7 @@ fn parents_comments_strings_and_other_crates_close_no_circle() {
 }
 
 #[test]
-fn the_shortest_circle_of_each_parent_is_shown() {
+fn shortest_cycle_of_each_parent_is_reported() {
     let found = sample(&[
         ("room/a.rs", "use super::c;"),
         ("room/c.rs", "use super::{b, d};"),
