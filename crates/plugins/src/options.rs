@@ -132,7 +132,7 @@ pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachL
     }
 
     let mut attach: AttachLinkOptions = options.take_options()?;
-    attach.move_default_routes_to_gateways();
+    attach.move_default_routes_to_gateways(&[]);
     Ok(attach)
 }
 

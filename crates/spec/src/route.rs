@@ -3,6 +3,7 @@
 //! A default route in the main table is another spelling of `--gateway`: see
 //! `AttachLinkOptions::move_default_routes_to_gateways`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -10,8 +11,8 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 
 use crate::{
-    AttachLinkOptions, escape_and_truncate, invalid_value_error, parse_digits_only_number,
-    serde_as_text,
+    AddressSpec, AttachLinkOptions, escape_and_truncate, invalid_value_error,
+    parse_digits_only_number, serde_as_text,
 };
 use netpipe_base::{Error, Result};
 
@@ -200,20 +201,33 @@ fn resolve_default_destination(options: &[RouteOption<'_>]) -> Result<IpNetwork>
 }
 
 impl AttachLinkOptions {
-    /// Turns `--route 'default via IP [metric N]'` into `--gateway` and `--metric`. All gateways
-    /// share one metric, so a route that needs another stays, and validation refuses it.
-    pub fn move_default_routes_to_gateways(&mut self) {
+    /// Turns `--route 'default via IP [metric N]'` into `--gateway` and `--metric`. All default
+    /// routes share one metric, so a route whose metric would change another's stays, and
+    /// validation refuses it.
+    pub fn move_default_routes_to_gateways(&mut self, addresses: &[AddressSpec]) {
+        let has_other_gateway =
+            !self.gateways.is_empty() || addresses.iter().any(may_bring_gateway);
+        let defaults = self.routes.iter().filter(|route| route.as_default_gateway().is_some());
+        let metrics = BTreeSet::from_iter(defaults.map(|route| route.metric));
+        if self.metric.is_none() && !has_other_gateway && metrics.len() == 1 {
+            self.metric = metrics.first().copied().flatten();
+        }
+
         for route in std::mem::take(&mut self.routes) {
-            let is_metric_free = self.metric.is_none() && self.gateways.is_empty();
-            let fits_metric = is_metric_free || route.metric.is_none_or(|n| self.metric == Some(n));
+            let fits_metric = route.metric.is_none() || route.metric == self.metric;
             match route.as_default_gateway() {
-                Some(gateway) if fits_metric => {
-                    self.gateways.push(gateway);
-                    self.metric = self.metric.or(route.metric);
-                }
+                Some(gateway) if fits_metric => self.gateways.push(gateway),
                 _ => self.routes.push(route),
             }
         }
+    }
+}
+
+fn may_bring_gateway(address: &AddressSpec) -> bool {
+    match address {
+        AddressSpec::Static(address) => address.gateway.is_some(),
+        AddressSpec::Dhcp | AddressSpec::Dhcp6 | AddressSpec::Slaac => true,
+        AddressSpec::Auto | AddressSpec::None => false,
     }
 }
 

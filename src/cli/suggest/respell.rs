@@ -26,6 +26,9 @@ struct ForeignSyntax {
     name_value: fn(&str) -> Option<Vec<&str>>,
 }
 
+/// After a route's destination, these belong to the route, although `attach` has such options too.
+const ROUTE_KEYS: &str = "via gw metric table mtu advmss";
+
 const NO_DIFFERENCES: ForeignSyntax = ForeignSyntax {
     commands: &[],
     name_count: 1,
@@ -194,6 +197,11 @@ impl ForeignSyntax {
 
             if !is_option && arguments.positional.len() < self.name_count {
                 arguments.positional.push(word.into());
+            } else if has_word(ROUTE_KEYS, word)
+                && let [.., option, route] = &mut arguments.options[..]
+                && option == "--route"
+            {
+                *route += &format!(" {word} {}", remaining.next()?);
             } else if has_word(self.positional_keys, key) {
                 keyed_values.push(joined_value.or_else(|| remaining.next())?.to_owned());
             } else if let Some(option) = find_option(command, &name) {

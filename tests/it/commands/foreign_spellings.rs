@@ -24,6 +24,27 @@ fn run_with_stdin(host: &Host, line: &str, text: &str) -> RunOutput {
 }
 
 #[test]
+fn the_metric_of_one_default_route_moves_no_other() {
+    let host = Host::new();
+    host.add_container("a");
+    let before = host.snapshot();
+    let ipv6_route = "default,via=fd00::1,metric=500";
+    for ipv4 in ["10.0.0.5/24@10.0.0.1", "10.0.0.5/24 --route default,via=10.0.0.1"] {
+        host.netpipe(format!("attach netns:a br0 fd00::5/64 {ipv4} --route {ipv6_route}"))
+            .status(2);
+    }
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn a_corrected_line_keeps_the_next_hop_in_its_route() {
+    let host = Host::new();
+    host.netpipe("attach netns:a br0 10.0.0.5/24 route 10.20.0.0/16 via 10.0.0.1")
+        .status(2)
+        .stderr_has("--route '10.20.0.0/16 via 10.0.0.1'");
+}
+
+#[test]
 fn a_route_is_taken_as_ip_route_writes_it() {
     let host = Host::new();
     let containers = ["a", "b", "c", "d"].map(|name| host.add_container(name));

@@ -42,7 +42,7 @@ impl HostSnapshot {
         for (name, record) in ctx.registry()?.list_networks_with_decode_errors()? {
             match record {
                 Ok(record) => {
-                    networks.push((name, with_bridge_altname_resolved(ctx, record.spec)?))
+                    networks.push((name, with_bridge_altname_resolved(ctx, record.spec)?));
                 }
                 Err(_) => snapshot.unreadable.push(name),
             }

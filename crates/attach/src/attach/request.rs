@@ -24,7 +24,7 @@ pub(super) fn build_attach_request_from_args(
 ) -> Result<AttachRequest> {
     let mut request = AttachRequest::new(target, resolved_link.link, args.addresses);
     request.config = args.options;
-    request.move_default_routes_to_gateways();
+    request.config.move_default_routes_to_gateways(&request.addresses);
     request.peer = resolved_link.peer;
     if let Some(network) = resolved_link.network {
         request.network.get_or_insert(network);

@@ -302,7 +302,7 @@ fn build_attach_request(
     let placeholder_link = LinkSpec { kind: None, name: IfName::eth_numbered(0) };
     let mut request = AttachRequest::new(target, placeholder_link, addresses);
     request.config = config;
-    request.move_default_routes_to_gateways();
+    request.config.move_default_routes_to_gateways(&request.addresses);
 
     // A plain name such as `br0` is the link itself. The other forms keep the placeholder's name,
     // and record what they do reveal: the network, the peer, or the kind of link.
