@@ -25,7 +25,10 @@ pub(super) fn for_docker() -> OptionSpelling {
 }
 
 pub(super) fn for_podman() -> OptionSpelling {
-    for_driver().with_options::<HostGlobalOptions>().without(["route"])
+    for_driver()
+        .with_options::<HostGlobalOptions>()
+        .without(["route"])
+        .with_literal("ifname", "`interface_name`")
 }
 
 pub(super) fn for_cni() -> OptionSpelling {
@@ -33,4 +36,5 @@ pub(super) fn for_cni() -> OptionSpelling {
         .with_options::<AttachLinkOptions>()
         .with_options::<HostGlobalOptions>()
         .with_keys(["bridge", "parent"])
+        .with_literal("ifname", "CNI_IFNAME")
 }

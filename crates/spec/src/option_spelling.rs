@@ -92,7 +92,19 @@ impl OptionSpelling {
     }
 
     pub fn respell_error(&self, error: &Error) -> Error {
-        error.reworded(|text| self.respell(text))
+        error.reworded(|text| {
+            let is_hint = error.hints().iter().any(|hint| hint == text);
+            if is_hint { self.respell(text) } else { self.respell_outside_quotes(text) }
+        })
+    }
+
+    /// A message quotes what the user has written, which must stay as it is.
+    fn respell_outside_quotes(&self, message: &str) -> String {
+        let mut parts = Vec::from_iter(message.split('`').map(String::from));
+        for part in parts.iter_mut().step_by(2) {
+            *part = self.respell(part);
+        }
+        parts.join("`")
     }
 
     pub fn respell(&self, text: &str) -> String {
@@ -212,6 +224,15 @@ mod tests {
         ] {
             assert_eq!(respell(OptionSyntax::Yaml, text), expected);
         }
+    }
+
+    #[test]
+    fn the_users_own_text_in_a_message_stays() {
+        let spelling = OptionSpelling::new(OptionSyntax::Yaml).with_options::<AttachLinkOptions>();
+        let error = netpipe_base::Error::usage("--svlan is set in `br0 --vlan 10`, or `--mtu`");
+        let error = spelling.respell_error(&error.with_hint("pass `--vlan 10`"));
+        assert_eq!(error.to_string(), "`svlan:` is set in `br0 --vlan 10`, or `--mtu`");
+        assert_eq!(error.hints(), ["pass `vlan: 10`"]);
     }
 
     #[test]

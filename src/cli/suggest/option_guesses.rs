@@ -78,8 +78,10 @@ pub(super) const OPTION_GUESSES: &[Guess] = &[
         commands: &["attach"],
         words: "--rate --limit --bandwidth",
         placeholders: &["CONTAINER", "LINK", "ADDRESS", "RATE"],
-        tips: &["write `netpipe attach {CONTAINER} {LINK} {ADDRESS} {OPTIONS}`, and then \
-            `netpipe shape {CONTAINER} --rate {RATE}`"],
+        tips: &[
+            "write `netpipe attach {CONTAINER} {LINK} {ADDRESS}`",
+            "and then `netpipe shape {CONTAINER} --rate {RATE}`",
+        ],
     },
     Guess {
         commands: &["attach"],

@@ -21,7 +21,7 @@ const LINK_LIST_TIPS: &[&str] = &[
 pub(super) const TOOL_GUESSES: &[Guess] = &[
     Guess {
         commands: TOP_LEVEL,
-        words: "save backup snapshot config",
+        words: "save backup snapshot",
         placeholders: &["FILE"],
         tips: &[EXPORT_TIP, BACKUP_TIP],
     },
@@ -52,7 +52,7 @@ pub(super) const TOOL_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "validate diff",
+        words: "validate diff config",
         placeholders: &["FILE"],
         tips: &["to check a topology file and see its changes: `netpipe plan -f {FILE}`"],
     },

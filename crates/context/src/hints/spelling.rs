@@ -46,16 +46,21 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
     });
     let similar = find_similar_name(typed, candidates)?;
     if prefix.is_empty()
-        && let Some(container) = find_container_of_compose_service(ctx, typed)
+        && let Some(containers) = list_containers_of_compose_service(ctx, typed)
     {
-        return Some(container);
+        // Several containers may be those of several projects, and none is a better guess.
+        match containers.as_slice() {
+            [] => {}
+            [container] => return Some(container.clone()),
+            _ => return Some(format!("PROJECT-{typed}-1")),
+        }
     }
     Some(format!("{prefix}{similar}"))
 }
 
-fn find_container_of_compose_service(ctx: &Context, service: &str) -> Option<String> {
+fn list_containers_of_compose_service(ctx: &Context, service: &str) -> Option<Vec<String>> {
     let containers = ctx.connect_engine().ok()?.try_list_containers(&ctx.interrupt)?;
-    select_names_of_service(&containers, service).first().map(|name| (*name).to_owned())
+    Some(select_names_of_service(&containers, service).into_iter().map(String::from).collect())
 }
 
 /// Fails if a target is missing and its name is similar to an existing target's, because the user

@@ -331,7 +331,7 @@ pub(crate) fn check_mtu_allows_ipv6(
         && let Some(ip) = addresses.iter().find(|ip| ip.is_ipv6())
     {
         return Err(Error::conflict(format!(
-            "the address {ip} of `{bridge}` needs an MTU of {IPV6_MIN_MTU}"
+            "the address {ip} of bridge `{bridge}` needs an MTU of {IPV6_MIN_MTU}"
         ))
         .with_hint("pass a larger --mtu"));
     }

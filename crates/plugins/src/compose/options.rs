@@ -72,9 +72,9 @@ impl ProviderOptions {
             .with_literal("no-learning", "`learning: false`");
 
         let mut words = message.split([' ', '\'', ':', ',']);
-        match words.find(|word| matches!(*word, "bridge" | "network" | "tunnel")) {
+        match words.find(|word| matches!(*word, "bridge" | "network" | "fabric" | "tunnel")) {
             Some("bridge") => with_renamed_options::<BridgeOptions>(spelling),
-            Some("network") => with_renamed_options::<NetworkAddOptions>(spelling),
+            Some("network" | "fabric") => with_renamed_options::<NetworkAddOptions>(spelling),
             _ => with_renamed_options::<TunnelLinkOptions>(spelling),
         }
     }

@@ -168,13 +168,13 @@ impl HostNetworkModel {
             }
             Step::SetMaster { name, master, .. } => self.simulate_set_master(name, master.as_ref()),
             Step::DelLink { side: NetnsSide::Host, name, .. } => {
-                self.delete_interface_from_model(name)
+                self.delete_interface_from_model(name);
             }
             Step::AddAddress { side: NetnsSide::Host, dev, ip } => {
-                self.add_address_to_model(dev, *ip)
+                self.add_address_to_model(dev, *ip);
             }
             Step::DelAddress { side: NetnsSide::Host, dev, ip } => {
-                self.delete_address_from_model(dev, *ip)
+                self.delete_address_from_model(dev, *ip);
             }
             Step::Lan(HostIpConfigStep::SetAdmin { name, up }) => {
                 self.change(name, |link| link.is_up = *up);
@@ -217,12 +217,12 @@ impl HostNetworkModel {
         match step {
             VlanStep::SetFiltering { bridge, on, .. } => {
                 self.edit_modelled_bridge_forwarding(bridge, |forwarding| {
-                    forwarding.filters_vlans = *on
+                    forwarding.filters_vlans = *on;
                 });
             }
             VlanStep::SetProtocol { bridge, protocol, .. } => {
                 self.edit_modelled_bridge_forwarding(bridge, |forwarding| {
-                    forwarding.protocol = *protocol
+                    forwarding.protocol = *protocol;
                 });
             }
             VlanStep::SetPortVlans { port, desired, .. } => {
@@ -235,7 +235,7 @@ impl HostNetworkModel {
     fn simulate_tunnel_step(&mut self, step: &TunnelStep) {
         match step {
             TunnelStep::Add(tunnel) => {
-                self.add_interface_to_model(&tunnel.name, InterfaceRole::Tunnel)
+                self.add_interface_to_model(&tunnel.name, InterfaceRole::Tunnel);
             }
             TunnelStep::Del { name, .. } => self.delete_interface_from_model(name),
             TunnelStep::Rename { desired, before } => {
@@ -250,12 +250,12 @@ impl HostNetworkModel {
     fn simulate_ovs_step(&mut self, step: &OvsStep) {
         match step {
             OvsStep::DelBridge { name, only_unused: false, .. } => {
-                self.delete_interface_from_model(name)
+                self.delete_interface_from_model(name);
             }
             // Unlike those of a Linux bridge, ports that already forward start over as listening.
             OvsStep::SetBridge { name, setting: OvsBridgeSetting::Stp(true), .. } => {
                 self.edit_modelled_bridge_forwarding(name, |forwarding| {
-                    forwarding.is_paused = true
+                    forwarding.is_paused = true;
                 });
             }
             OvsStep::AddPort { port, .. } => self.simulate_ovs_port_config(port),
