@@ -212,7 +212,11 @@ pub fn read_key_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     if bytes.len() as u64 > MAX_BYTES {
         return Err(io::Error::other("it is larger than 16 MiB"));
     }
-    Ok(apply_byte_order_mark(bytes))
+
+    // A secret's bytes may begin like the mark of UTF-16, so only PEM is decoded from that.
+    let text = apply_byte_order_mark(bytes.clone());
+    let is_pem = String::from_utf8_lossy(&text).contains("-----BEGIN ");
+    Ok(if is_pem || bytes.ends_with(&text) { text } else { bytes })
 }
 
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {

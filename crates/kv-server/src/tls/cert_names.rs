@@ -2,7 +2,7 @@
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
-use yasna::models::{ObjectIdentifier, TaggedDerValue};
+use yasna::models::TaggedDerValue;
 use yasna::tags::TAG_TELETEXSTRING;
 use yasna::{ASN1Result, BERReader};
 
@@ -10,8 +10,8 @@ use super::TlsEndpointConfig;
 use netpipe_base::{Error, Result};
 use netpipe_store::certificate::CertValiditySummary;
 
-/// X.520, and RFC 5280 appendix A.
-const COMMON_NAME_OID: [u64; 4] = [2, 5, 4, 3];
+/// 2.5.4.3 (RFC 5280, appendix A), in DER. yasna would refuse to decode some valid identifiers.
+const COMMON_NAME_OID: [u8; 5] = [6, 3, 0x55, 4, 3];
 
 /// Returns the common name of a certificate's subject. If there are several, returns the last, as
 /// Go does.
@@ -23,7 +23,7 @@ pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     });
 
     let mut attributes = sets.ok()?.into_iter().flatten();
-    let (_, value) = attributes.rfind(|(oid, _)| *oid.components() == COMMON_NAME_OID)?;
+    let (_, value) = attributes.rfind(|(oid, _)| *oid == COMMON_NAME_OID)?;
     let text = match value.tag() {
         TAG_TELETEXSTRING => str::from_utf8(value.value()).ok(),
         _ => value.as_str(),
@@ -31,11 +31,9 @@ pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     text.map(str::to_owned)
 }
 
-fn read_name_attribute(
-    attribute: BERReader<'_, '_>,
-) -> ASN1Result<(ObjectIdentifier, TaggedDerValue)> {
+fn read_name_attribute(attribute: BERReader<'_, '_>) -> ASN1Result<(Vec<u8>, TaggedDerValue)> {
     attribute
-        .read_sequence(|fields| Ok((fields.next().read_oid()?, fields.next().read_tagged_der()?)))
+        .read_sequence(|fields| Ok((fields.next().read_der()?, fields.next().read_tagged_der()?)))
 }
 
 fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
