@@ -207,8 +207,7 @@ impl<'v> NamesVisibleToClient<'v> {
             self.excluded_hosts.is_some_and(|hosts| hosts.is_remote_host_without_fabric(host))
         };
         let is_live = |record: &&'v NameRecord| {
-            let is_out_of_reach =
-                record.is_behind_router && is_remote_host_without_fabric(&record.host);
+            let is_out_of_reach = record.is_behind_router && is_unconnected(&record.host);
             !is_out_of_reach && !liveness.is_dead(&record.host, now)
         };
         if best.records.iter().any(is_live) {

@@ -344,7 +344,7 @@ pub(super) fn apply_options_and_finish_enrolment(
     underlay_options.save_address_and_mtu_to_membership(host.state_dir(), membership)?;
     if let Some(port) = new_port {
         FabricMembership::update_membership_file(host.state_dir(), |stored| {
-            stored.fixed.port = port
+            stored.fixed.port = port;
         })?;
     }
 

@@ -26,7 +26,7 @@ use netpipe_spec::{BackendHealth, escape_and_truncate};
 /// The wait is limited because a host without an agent never describes its containers.
 pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An attachment whose record describes its container for the discovery API.
+/// One attachment in the index, with the details of its container that the discovery API lists.
 #[derive(Debug)]
 struct ListingEntry {
     link: Arc<DiscoveredNetworkEndpoint>,

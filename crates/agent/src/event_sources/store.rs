@@ -103,7 +103,7 @@ impl StoreEventSource {
             // An interface on another host matters here only as a backend of a load-balanced
             // service.
             RecordChange::OtherAttachment(record) => {
-                self.emit_backend_events_and_queue_cleanup(record)
+                self.emit_backend_events_and_queue_cleanup(record);
             }
             RecordChange::Address(_, _, record) => {
                 self.queue_checks_for_changed_store_key(key, !record.now.exists());

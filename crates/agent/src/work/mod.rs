@@ -429,7 +429,7 @@ impl AgentSharedResources {
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
                 ObjectKind::Attachment | ObjectKind::Records => {
-                    self.inbox.enqueue_with_lowest_priority(key)
+                    self.inbox.enqueue_with_lowest_priority(key);
                 }
                 _ => self.inbox.add(key, Duration::ZERO),
             }

@@ -317,8 +317,8 @@ impl ContainerSearch {
         Ok(())
     }
 
-    /// Returns the container's labels and annotations, after `strip_image_labels` has dealt with
-    /// those that its image must not set. Unlike `resolve_own_and_inherited_labels`, ignores pods and Compose hooks.
+    /// Returns the container's labels and annotations, without those that its image has set but
+    /// may not set. Unlike `resolve_own_and_inherited_labels`, ignores pods and Compose hooks.
     ///
     /// If the image is needed but cannot be read, warns and returns no labels. Fails instead if a
     /// label is essential, such as an access list.

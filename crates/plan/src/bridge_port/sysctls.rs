@@ -106,7 +106,8 @@ pub(super) fn plan_copying_ipv6_autoconf_sysctls(
     settings.filter_map(|setting| plan_setting_bridge_sysctl(snapshot, setting)).collect()
 }
 
-/// These steps follow the bridge's first address, which resets its `rp_filter`. So a value is set even if it is right now.
+/// These steps follow the bridge's first address, which resets its `rp_filter`. So until the NIC is
+/// in the bridge, they also set the values that already match.
 pub(super) fn plan_copying_non_autoconf_sysctls(
     record: &NicPortRecord,
     moved: &MovedNicConfig,

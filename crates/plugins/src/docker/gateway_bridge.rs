@@ -9,7 +9,7 @@ use netpipe_tenants::driver_bridges;
 
 const DISABLE_FIELD: &str = "DisableGatewayService";
 
-/// Writes the bridge's rules if the `response` to `Join` leads there, or else turns the bridge down.
+/// Writes the bridge's rules if the `response` to `Join` leads there, or else declines the bridge.
 pub(super) fn isolate_or_decline_docker_gwbridge(
     ctx: &Context,
     response: &mut Value,

@@ -68,7 +68,7 @@ impl PostRebootIpRetentionState {
     ) -> Result<()> {
         match progress {
             RetentionProgress::NotBegun => {
-                *progress = self.start_retaining_previous_boot_ips(ctx)?
+                *progress = self.start_retaining_previous_boot_ips(ctx)?;
             }
             RetentionProgress::DoneInLocalCopy { requesting_macs } => {
                 // Opening the store shows whether it is back.

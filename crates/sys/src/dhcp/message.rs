@@ -194,7 +194,8 @@ impl ServerReply {
     }
 }
 
-/// Returns a lease with 0 < T1 < T2 < lease time, or the end of a sentence. The caller validates the rest.
+/// Parses a lease with 0 < T1 < T2 < lease time, and validates no other field. The error is a phrase
+/// that the caller appends to its message.
 fn parse_lease(
     address: Ipv4Addr,
     server: Ipv4Addr,

@@ -40,7 +40,7 @@ impl ManagedNetworks {
         for (name, spec) in &self.networks {
             match &spec.bridge {
                 Some(bridge) if spec.nat => {
-                    self.add_nat_network_to_nat_config(&mut nat, name, spec, bridge)
+                    self.add_nat_network_to_nat_config(&mut nat, name, spec, bridge);
                 }
                 _ => self.add_tenant_network_to_nat_config(&mut nat, spec),
             }

@@ -458,7 +458,7 @@ fn apply_remote_changes_in_memory(
     for change in changes {
         match change {
             IncrementalRouterUpdate::ServiceOpened(ip) => {
-                frontends.add_frontend(Frontend::Address(*ip))
+                frontends.add_frontend(Frontend::Address(*ip));
             }
             IncrementalRouterUpdate::BackendJoined(backend)
                 if !is_excluded(&backend.owner.host) =>

@@ -372,7 +372,7 @@ impl OwnComposeSidecarContext {
                 });
             }
             SidecarRunCompleteness::Recreated => {
-                project.reassign_hooks_to_recreated_sidecar(&self.sidecar)
+                project.reassign_hooks_to_recreated_sidecar(&self.sidecar);
             }
         }
         if project.record.hooks.iter().any(RecordedHook::is_unconfirmed_by_later_run) {

@@ -207,7 +207,7 @@ impl LockedProjectHooks {
     }
 
     /// An expired hook stays while a link still has its settings, as that of a stopped container
-    /// does, because only its words tell which settings are to go.
+    /// does, because only the hook's arguments say which settings to remove.
     fn forget_expired_hooks(&mut self) {
         let hooks = &mut self.record.hooks;
         let claims = hooks.iter().filter(|hook| !hook.expired && hook.as_attach().is_some());
