@@ -93,7 +93,7 @@ mod tests {
         };
         let organization = || (DnType::OrganizationName, "shop".into());
         // rcgen replaces an attribute of the same type, so the first name has a type of its own.
-        let first = || (DnType::CustomDnType(COMMON_NAME_OID.into()), "root".into());
+        let first = || (DnType::CustomDnType(vec![2, 5, 4, 3]), "root".into());
 
         for value in [
             DnValue::Utf8String("bob".into()),
