@@ -78,7 +78,7 @@ pub(super) fn require_allowed_cn_and_hostname(
 mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
 
-    use super::{COMMON_NAME_OID, parse_common_name};
+    use super::parse_common_name;
 
     #[test]
     fn the_last_common_name_is_read_in_each_string_type() {
