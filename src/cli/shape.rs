@@ -7,12 +7,13 @@ use clap::Args;
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_attach::shape;
-use netpipe_base::{Error, Result, command};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, TargetArg, TenantName, TrafficShape, comma_list_or_dash};
+use netpipe_tenants::lookup;
 use netpipe_topology::hooks::ComposeHookOutcome;
 
 /// Limit bandwidth, or add delay or packet loss, for what a container sends
@@ -92,6 +93,7 @@ impl RunCommand for ShapeCommand {
 
         if self.requests_shaping_change() {
             self.change_shaping(ctx, out, target.as_ref())
+                .map_err(|error| add_hint_if_tenant_was_meant(ctx, target.as_ref(), error))
         } else {
             self.show_shaping(ctx, out, target.as_ref())
         }
@@ -195,6 +197,18 @@ fn print_outcome(outcome: &shape::ShapingOutcome, out: &ConsolePrinter) {
     let mut json = serde_json::json!(view);
     json["changed"] = outcome.changed.into();
     out.print_json(&json);
+}
+
+fn add_hint_if_tenant_was_meant(ctx: &Context, target: Option<&Target>, error: Error) -> Error {
+    if let Some(Target::Container(name)) = target
+        && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable)
+        && let Ok(tenants) = lookup::tenant_names_with_network_or_router(ctx)
+        && let Some(tenant) = tenants.iter().find(|tenant| tenant.as_str() == name.as_str())
+    {
+        let command = command!("netpipe tenant set", tenant, "--rate RATE");
+        return error.replace_hints(format!("`{tenant}` is a tenant; to limit it: {command}"));
+    }
+    error
 }
 
 fn describe_download_limit(record: &AttachmentRecord) -> String {

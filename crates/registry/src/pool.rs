@@ -157,10 +157,16 @@ impl<'a> AddressPool<'a> {
         let mut chosen = Vec::new();
         for subnet in &network.subnets {
             let Some(free) = search(*subnet, &known_used)? else {
+                let has_range = network.ranges.iter().any(|range| subnet.contains(range.first));
+                let (place, remedy) = if has_range {
+                    (" in its range", "widen the --range")
+                } else {
+                    ("", "add a subnet")
+                };
                 let error = Error::conflict(format!(
-                    "subnet {subnet} of network `{name}` has no free address"
+                    "subnet {subnet} of network `{name}` has no free address{place}"
                 ))
-                .with_hint(format!("see `{}`, or add a subnet", command!("netpipe ip list", name)));
+                .with_hint(format!("see `{}`, or {remedy}", command!("netpipe ip list", name)));
                 return Err(registry.add_offline_host_del_hints_to_error(name, error));
             };
             chosen.push(free);

@@ -91,6 +91,7 @@ fn looks_like_subnet_base_address(ip: IpAddr) -> bool {
 /// IPv4 address ends in three or two zero octets, otherwise a /24, and a /64 for IPv6.
 fn guess_subnet_of_bare_ip(ip: IpAddr) -> IpNetwork {
     let length = match ip {
+        _ if ip.is_unspecified() => 0,
         IpAddr::V4(v4) => match v4.octets() {
             [_, 0, 0, 0] => 8,
             [_, _, 0, 0] => 16,

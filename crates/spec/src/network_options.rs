@@ -66,11 +66,11 @@ define_options! {
         /// server; requires --bridge
         #[arg(long)]
         port_security: bool,
-        /// A range of addresses that `auto` assigns, as FIRST-LAST [default: the whole subnet];
-        /// repeatable
+        /// A range of addresses that `auto` assigns, as FIRST-LAST or a subnet [default: the whole
+        /// subnet]; repeatable
         #[arg(long = "range", value_name = "RANGE", value_delimiter = ',')]
         ranges: Vec<AddressRange>,
-        /// An address, or a range FIRST-LAST, that `auto` never assigns; repeatable
+        /// An address, a range FIRST-LAST or a subnet that `auto` never assigns; repeatable
         #[arg(long = "exclude", value_name = "RANGE", value_delimiter = ',')]
         exclude: Vec<AddressRange>,
         /// The MTU of containers without their own [default: that of the bridge, card or router]

@@ -117,7 +117,8 @@ impl RouteSpec {
         }
         if via.is_unspecified() || via.is_multicast() {
             let text = escape_and_truncate(route_text);
-            return Err(Error::usage(format!("the gateway of `{text}` is not a host")));
+            return Err(Error::usage(format!("the gateway of `{text}` is not a host"))
+                .with_hint("for a destination on the link itself, omit the gateway"));
         }
         Ok(())
     }

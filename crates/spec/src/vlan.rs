@@ -63,7 +63,11 @@ impl FromStr for VlanId {
             Some(_) => "it is larger than 4094",
             None => "it is not a number",
         };
-        let hint = "a VLAN is a number from 1 to 4094";
+        let hint = if text.contains(',') {
+            "for several VLANs on one port, pass --trunk 10,20"
+        } else {
+            "a VLAN is a number from 1 to 4094"
+        };
         Err(invalid_value_error(text, format_args!("a VLAN: {reason}"), hint))
     }
 }

@@ -106,9 +106,7 @@ pub(super) const OPTION_GUESSES: &[Guess] = &[
         commands: &["network add"],
         words: "--ip-range --aux-address",
         placeholders: &[],
-        tips: &[
-            "pass --range FIRST-LAST for the addresses to assign, or --exclude for those to skip",
-        ],
+        tips: &["pass --range for the addresses to assign, or --exclude for those to skip"],
     },
     Guess {
         commands: &["list"],

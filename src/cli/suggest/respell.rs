@@ -75,7 +75,7 @@ const FOREIGN_SYNTAXES: &[ForeignSyntax] = &[
     },
     ForeignSyntax {
         commands: &["network add"],
-        synonyms: &[("--subnet", "--cidr"), ("--gateway", "--gw gw")],
+        synonyms: &[("--subnet", "--cidr"), ("--range", "--ip-range"), ("--gateway", "--gw gw")],
         needless_words: "--attachable",
         name_value: |word| is_prefix(word).then(|| vec!["--subnet", word]),
         ..NO_DIFFERENCES
@@ -252,6 +252,10 @@ impl RespelledArguments {
             self.positional.iter().position(|word| word.parse::<TunnelKind>().is_ok())
         {
             self.positional[..=index].rotate_right(1);
+            // In Open vSwitch, `gre` carries Ethernet frames, as a bridge's port must.
+            if self.positional[0] == "gre" && self.options.iter().any(|word| word == "--bridge") {
+                self.positional[0] = "gretap".into();
+            }
         } else if self.options.iter().any(|word| word == "--vni") {
             self.positional.insert(0, "vxlan".into());
         }

@@ -15,6 +15,10 @@ fn another_tools_syntax_is_answered_with_the_users_own_values() {
         ("tunnel add vx0 --vni 42 --remote 192.0.2.2", VXLAN),
         ("tunnel add vxlan vx0 --id=42 --peer 192.0.2.2", VXLAN),
         ("tunnel add g1 mode gre remote 192.0.2.2", "tunnel add gre g1 --remote 192.0.2.2"),
+        (
+            "tunnel add g1 --type gre --remote 192.0.2.2 --bridge br0",
+            "tunnel add gretap g1 --remote 192.0.2.2 --bridge br0",
+        ),
         ("apply net.yaml --prune=all --dry-run", "apply -f net.yaml --prune=all --dry-run"),
         ("plan net.yaml", "plan -f net.yaml"),
         (&format!("{ATTACH} {MAC}"), &format!("{ATTACH} --mac {MAC}")),

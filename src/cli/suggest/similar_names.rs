@@ -1,5 +1,7 @@
 //! Finds the subcommands or options that a user has mistyped.
 
+use std::collections::BTreeSet;
+
 use netpipe_spec::find_similar_name;
 
 /// The prefixes that turn a name into its opposite, which looks alike and must not be offered.
@@ -20,7 +22,22 @@ pub(super) fn format_closest_name_suggestions<'n>(
         .filter(|name| !is_negated_form_of_name(word, name) && !is_negated_form_of_name(name, word))
         .collect();
 
-    let intended: Vec<_> = if let Some(closest) = find_similar_name(word, names.iter().copied()) {
+    // The shared `no-` would make `no-nat` look like `no-out`, which removes an access list.
+    if let Some(rest) = word.strip_prefix("no-") {
+        let negated = Vec::from_iter(names.iter().filter_map(|name| name.strip_prefix("no-")));
+        if !negated.is_empty() {
+            return format_closest_name_suggestions(
+                rest,
+                &format!("{prefix}no-"),
+                negated.into_iter(),
+            );
+        }
+    }
+
+    let intended: Vec<_> = if let Some(name) = names.iter().find(|name| has_same_words(word, name))
+    {
+        vec![*name]
+    } else if let Some(closest) = find_similar_name(word, names.iter().copied()) {
         let distance = strsim::osa_distance(word, closest);
         let is_as_close = |name: &&str| {
             find_similar_name(word, [*name]).is_some()
@@ -38,6 +55,11 @@ pub(super) fn format_closest_name_suggestions<'n>(
 
     let quoted: Vec<_> = intended.iter().map(|name| format!("'{prefix}{name}'")).collect();
     Some(quoted.join(" or "))
+}
+
+/// Whether the names differ only in the order of their words, as `route-default` and `default-route` do.
+fn has_same_words(typed: &str, name: &str) -> bool {
+    BTreeSet::from_iter(typed.split('-')) == BTreeSet::from_iter(name.split('-'))
 }
 
 fn is_negated_form_of_name(negated: &str, name: &str) -> bool {

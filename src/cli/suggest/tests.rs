@@ -17,9 +17,18 @@ pub(super) fn render_usage_error(line: &str) -> String {
 }
 
 #[test]
+fn a_similar_option_is_offered_only_if_it_means_the_same() {
+    let attach = "attach web br0 10.0.0.5/24";
+    assert!(render_usage_error(&format!("{attach} --route-default")).contains("'--default-route'"));
+    assert!(render_usage_error(&format!("{attach} --no-prob")).contains("'--no-probe'"));
+    assert!(!render_usage_error("network add shop --no-nat").contains("'--no-out'"));
+}
+
+#[test]
 fn a_wrong_guess_names_the_right_command() {
     for (guess, command) in [
         ("uninstall", "setup --undo --all"),
+        ("network add lan --ip-range 10.6.0.0/28", "network add lan --range 10.6.0.0/28"),
         ("capture web", "exec web -- tcpdump -ni any"),
         ("link a b", "attach a veth:b ADDRESS --peer-address PEER"),
         ("limit web 10mbit", "shape web --rate 10mbit"),

@@ -20,6 +20,14 @@ const LINK_LIST_TIPS: &[&str] = &[
 
 pub(super) const TOOL_GUESSES: &[Guess] = &[
     Guess {
+        commands: &["network", "tenant", "bridge", "tunnel"],
+        words: "rename mv",
+        placeholders: &[],
+        tips: &[
+            "names cannot change: add a new one, move the containers there, and delete the old one",
+        ],
+    },
+    Guess {
         commands: TOP_LEVEL,
         words: "save backup snapshot",
         placeholders: &["FILE"],

@@ -99,3 +99,7 @@ try netpipe attach netns:web br0 10.0.0.5/24 02:00:00:00:00:33
 follow 'netpipe attach'; has web 02:00:00:00:00:33
 try netpipe --wait -i eth1
 at='ip netns exec web' follow 'netpipe pipework'
+
+add_shop
+try netpipe shape shop --rate 10mbit
+follow 'netpipe tenant set' RATE=10mbit; shows 10mbit netpipe tenant show shop

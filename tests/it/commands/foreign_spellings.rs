@@ -37,6 +37,31 @@ fn the_metric_of_one_default_route_moves_no_other() {
 }
 
 #[test]
+fn the_hint_for_a_bare_zero_address_names_the_default_route() {
+    let host = Host::new();
+    for (route, hint) in [("0.0.0.0,via=10.0.0.1", "0.0.0.0/0"), ("::,via=fd00::1", "::/0")] {
+        host.netpipe(format!("attach netns:a br0 none --route {route}"))
+            .status(2)
+            .stderr_has(&format!("hint: write {hint}\n"));
+    }
+}
+
+#[test]
+fn a_used_up_range_is_named_as_the_cause() {
+    let host = Host::new();
+    host.add_container("a");
+    host.add_container("b");
+    host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24 --range 10.0.0.9").status(0);
+    host.netpipe("attach netns:a net:lan").status(0);
+    host.netpipe("attach netns:b net:lan").status(3).stderr_has("no free address in its range");
+}
+
+#[test]
+fn a_list_of_vlans_is_answered_with_trunk() {
+    Host::new().netpipe("attach netns:a br0 none --vlan 10,20").status(2).stderr_has("--trunk");
+}
+
+#[test]
 fn a_corrected_line_keeps_the_next_hop_in_its_route() {
     let host = Host::new();
     host.netpipe("attach netns:a br0 10.0.0.5/24 route 10.20.0.0/16 via 10.0.0.1")
