@@ -131,15 +131,15 @@ impl NeverForwardedNames {
         // Outside tenants, forward names in a local domain: the LAN's server may know `nas.lan`,
         // even if a container `nas` was once in the network `lan`.
         view.name_tables_except_external_lans().any(|names| {
-            self.was_answered_or_is_tasks_name(names, name)
+            self.is_reserved_in_table(names, name)
                 && (names.tenant().is_some()
                     || !is_in_private_tld_or_search_domain(name, search_domains))
         })
     }
 
-    /// Returns whether `name` has been answered before, or is in a tenant and looks like
-    /// `tasks.SERVICE`, the name of a service's backends.
-    fn was_answered_or_is_tasks_name(&self, names: &NameTable, name: &str) -> bool {
+    /// Returns whether `name` has been answered before, is an engine's name that another host owns,
+    /// or is a tenant's `tasks.SERVICE`, the name of a possible service's backends.
+    fn is_reserved_in_table(&self, names: &NameTable, name: &str) -> bool {
         if names.tenant().is_some()
             && let Some(service) = name.strip_prefix("tasks.")
         {

@@ -277,8 +277,8 @@ fn set_vxlan_remote(
     old_remote: IpAddr,
 ) -> KernelResult<()> {
     let index = vxlan.link.index;
-    // Cover the old remote with the duplicate, make the change, and add its regular entry back. The
-    // duplicate is removed even if the change fails.
+    // Changing the remote deletes the old remote's flood entry. A temporary duplicate keeps traffic
+    // flowing until that entry is back, and is removed even if the change fails.
     fdb::add_duplicate_flood_entry(netlink, index, old_remote)?;
     let outcome = tunnel::set_remote_ip(netlink, vxlan, remote)
         .and_then(|()| fdb::add_flood_entry(netlink, index, old_remote));

@@ -26,7 +26,7 @@ use netpipe_sys::{bridge_vlan, ovsdb};
 pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; or give \
      the bridges --stp";
 
-/// The advice for a loop through the fabric, if the other path is to stay.
+/// Returns the hint to break a loop by keeping the fabric out of the network's VLAN.
 pub(crate) fn format_carried_by_trunk_hint(network: &NetworkName) -> String {
     format!(
         "or keep the fabric out of the VLAN: pass --carried-by trunk to `{}`",

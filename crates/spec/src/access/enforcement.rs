@@ -159,8 +159,8 @@ impl AccessLists {
         Err(Error::usage(message).with_hint(spec.hint_to_use_routed_network(needy)))
     }
 
-    /// Fails if these lists cannot hold as the own lists of `link`. Lists that may come from an
-    /// image are ignored.
+    /// Fails if netpipe cannot enforce these lists for a container that `link` attaches. Lists that
+    /// may come from an image are ignored.
     pub fn check_enforceable_on_link(
         &self,
         link: &AttachLinkOptions,
