@@ -152,7 +152,7 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
             run_shell_script(&format!("{CLEAR}; {rules}"));
             let found = FirewallSimulator::open()
                 .unwrap()
-                .does_bridge_filtering_need_conntrack("br0", IpFamily::V4);
+                .is_conntrack_needed_by_bridge_rules("br0", IpFamily::V4);
             assert_eq!(found.unwrap(), *is_stateful, "{rules}");
         }
     });

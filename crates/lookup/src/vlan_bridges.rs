@@ -77,7 +77,7 @@ fn read_bridges_and_notrack_ports(
     for bridge in bridges.iter_mut().filter(|bridge| !bridge.ports.is_empty()) {
         for family in IpFamily::ALL {
             if is_br_netfilter_on_for_vlans()
-                || firewall.does_bridge_filtering_need_conntrack(&bridge.link.name, family)?
+                || firewall.is_conntrack_needed_by_bridge_rules(&bridge.link.name, family)?
             {
                 bridge.tracked.push(family);
             }

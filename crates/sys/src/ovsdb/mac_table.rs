@@ -33,7 +33,7 @@ pub fn list_learned_macs(
 }
 
 /// Returns false if ovs-vswitchd cannot be asked, or is older than 2.16.
-pub fn supports_fdb_add_command(db: &OvsdbRemote, interrupt: &Interrupt) -> bool {
+pub fn has_fdb_add_command(db: &OvsdbRemote, interrupt: &Interrupt) -> bool {
     run_command(db, "list-commands", &[], interrupt).is_some_and(|list| list.contains("fdb/add"))
 }
 
@@ -50,7 +50,7 @@ pub fn is_static_fdb_entry_missing(
     };
     let [vlan, mac] = [vlan.to_string(), mac.to_string()];
     let is_pin = |row: &str| row.split_whitespace().skip(1).eq([&*vlan, &*mac, "static"]);
-    !table.lines().any(is_pin) && supports_fdb_add_command(db, interrupt)
+    !table.lines().any(is_pin) && has_fdb_add_command(db, interrupt)
 }
 
 /// Makes the bridge send frames for `mac` to `port`, until ovs-vswitchd ends.

@@ -17,9 +17,7 @@ pub use change::{
     update_port,
 };
 pub use client::{OvsdbClient, OvsdbTransactionError};
-pub use mac_table::{
-    is_static_fdb_entry_missing, list_learned_macs, pin_mac, supports_fdb_add_command,
-};
+pub use mac_table::{has_fdb_add_command, is_static_fdb_entry_missing, list_learned_macs, pin_mac};
 pub use read::{
     OWNER_MARK_EXTERNAL_ID, OvsBridgeQueryResult, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
     find_port_and_bridge, list_bridges, query_bridge_and_datapaths,

@@ -65,7 +65,7 @@ pub(super) fn plan_pinning_gateway_mac_to_port(
         let (db, bridge) = (switch.db.clone(), vlan_link.bridge.clone());
         let is_needed = match settled_port {
             Some(_) => ovsdb::is_static_fdb_entry_missing(&db, &bridge, vlan, mac, &ctx.interrupt),
-            None => ovsdb::supports_fdb_add_command(&db, &ctx.interrupt),
+            None => ovsdb::has_fdb_add_command(&db, &ctx.interrupt),
         };
         return Ok(is_needed.then_some(Step::Ovs(OvsStep::PinMac { db, bridge, port, vlan, mac })));
     }

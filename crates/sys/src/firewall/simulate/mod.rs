@@ -164,7 +164,7 @@ impl FirewallSimulator {
     /// Returns whether the firewall would need connection tracking to filter traffic between the
     /// bridge's ports correctly, if br_netfilter were on. A rule that matches only invalid packets
     /// does not count, because nearly every firewall has one.
-    pub fn does_bridge_filtering_need_conntrack(
+    pub fn is_conntrack_needed_by_bridge_rules(
         &mut self,
         bridge: &str,
         family: IpFamily,
