@@ -86,8 +86,11 @@ fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> 
         ))
     };
 
-    // `RouteSpec` would accept options such as `,via=…` after the destination.
-    if text.contains(',') {
+    // `RouteSpec` would accept `default`, and options such as `,via=…` after the destination.
+    if text == "default" {
+        return reject("it includes all addresses");
+    }
+    if text.contains(|c: char| c == ',' || c.is_whitespace()) {
         return reject("it is not an address with a prefix length");
     }
 
