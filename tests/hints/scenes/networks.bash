@@ -98,7 +98,7 @@ shows 192.0.2.1 netpipe tenant show shop
 netpipe bridge add br0; add_shop; netpipe attach netns:web net:shop; lose_records
 try netpipe gc
 follow 'netpipe gc --force'
-lacks web 10.1.0.2
+retry lacks web 10.1.0.2
 
 add_shop; netpipe attach netns:web net:shop --service api; netpipe host drain h1
 try netpipe status

@@ -170,7 +170,7 @@ attachments:
             (":5:3: networks.new", "network `old`"),
             (":6:3: networks.lan", "192.168.7."),
             (":11:7: attachments.netns:web[1]", "internal"),
-            (":12:7: attachments.netns:web[2]", "--nat"),
+            (":12:7: attachments.netns:web[2]", "nat: true"),
             (":14:7: attachments.netns:plain[0]", "netns:web[0]"),
             (":15:7: attachments.netns:plain[1]", "netns:twin"),
             (":16:7: attachments.netns:plain[2]", "9001"),
