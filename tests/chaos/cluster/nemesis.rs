@@ -166,7 +166,9 @@ impl Nemesis {
             FaultKind::Delay => self.delay(network, count, victim),
             FaultKind::Drop => self.lose(network, count),
             FaultKind::FullDisk => {
-                victims.iter().for_each(|i| cluster.members[*i].set_disk_full(true))
+                for victim in &victims {
+                    cluster.members[*victim].set_disk_full(true);
+                }
             }
             FaultKind::Clock => self.clock(cluster, victim),
             FaultKind::Forget => {

@@ -25,7 +25,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--vlan", "x", "`x` is not a VLAN: it is not a number", VLAN),
     with!("--vlan", "+10", "`+10` is not a VLAN", VLAN),
     with!("--vlan", "", "`` is not a VLAN: it is empty", VLAN),
-    with!("--vlan", "10,20", "`10,20` is not a VLAN", VLAN),
+    with!("--vlan", "10,20", "`10,20` is not a VLAN", "pass --trunk 10,20"),
     with!("--vlan", "99999999999999999999", "is not a VLAN", VLAN),
     with!("--trunk", "", "`` is not a list of VLANs: it is empty", LIST),
     with!("--trunk", "10-5", "`10-5` is not ascending", LIST),

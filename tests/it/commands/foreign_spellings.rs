@@ -57,11 +57,6 @@ fn a_used_up_range_is_named_as_the_cause() {
 }
 
 #[test]
-fn a_list_of_vlans_is_answered_with_trunk() {
-    Host::new().netpipe("attach netns:a br0 none --vlan 10,20").status(2).stderr_has("--trunk");
-}
-
-#[test]
 fn a_corrected_line_keeps_the_next_hop_in_its_route() {
     let host = Host::new();
     host.netpipe("attach netns:a br0 10.0.0.5/24 route 10.20.0.0/16 via 10.0.0.1")
