@@ -58,7 +58,7 @@ fn framed(message: &impl Message) -> Bytes {
     let mut framed = BytesMut::with_capacity(PREFIX + length);
     framed.put_u8(0);
     framed.put_u32(length as u32);
-    message.encode_frame_from_body_bytes(&mut framed);
+    message.encode_raw(&mut framed);
     framed.freeze()
 }
 
