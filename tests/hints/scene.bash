@@ -172,9 +172,19 @@ start_pair() {
 
 list_fabric() { netpipe fabric status 2>&1 || true; }
 
-# on_h2 COMMAND…
-on_h2() { NETPIPE_STATE_DIR=$WORK/h2 NETPIPE_SETUP_ROOT=$WORK/h2 NETPIPE_HOST=h2 ip netns exec router "$@"; }
+# on_h2 COMMAND…: unlike `ip netns exec`, nsenter keeps the namespaces that the command creates, such as the hub.
+on_h2() { NETPIPE_STATE_DIR=$WORK/h2 NETPIPE_SETUP_ROOT=$WORK/h2 NETPIPE_HOST=h2 nsenter --net=/run/netns/router "$@"; }
 join_h2() { on_h2 netpipe fabric join "$(netpipe fabric token)"; }
+
+# wipe STATE_DIR: a host without an agent is installed anew. Its controller has outlived `fabric init` or `fabric join`.
+wipe() {
+  local pid
+  pid=$(retry sh -c "grep -x '[0-9][0-9]*' $1/locks/controller-*")
+  kill "$pid"
+  retry test ! -e "/proc/$pid"
+  ip netns del "netpipe.fabric-$(readlink "$1/id" | head -c 8)"
+  rm -r "$1"
+}
 
 "$1"
 eval "$2"

@@ -29,9 +29,9 @@ try netpipe fabric token revoke nonsense
 follow 'netpipe fabric token list'
 prints '[0-9a-f]{12}'
 
-start_fabric; retry join_h2; rm -r h2
+start_fabric; retry join_h2; wipe h2
 try join_h2
-follow 'netpipe host del'; again
+follow 'netpipe host del'; retry again
 
 start_fabric; retry join_h2; on_h2 netpipe bridge add br0
 try netpipe host list
@@ -122,9 +122,9 @@ start_fabric; retry join_h2
 try on_h2 netpipe fabric join "$(netpipe fabric token)" --host-name h3
 at=on_h2 follow 'netpipe fabric leave' -- --yes; again
 
-start_fabric; retry join_h2; rm -r h2; on_h2 nft flush ruleset
+start_fabric; retry join_h2; wipe h2; on_h2 nft flush ruleset
 try on_h2 netpipe fabric join "$(netpipe fabric token)" --host-name h3
-follow 'netpipe host del'; again
+follow 'netpipe host del'; retry again
 
 # The tips.
 

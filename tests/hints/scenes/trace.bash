@@ -3,15 +3,15 @@
 
 attach_web; attach_db; ip -n web link set eth1 down
 try netpipe trace netns:web netns:db
-follow 'netpipe check'; again
+follow 'netpipe check'; retry again
 
 attach_web --host-ifname toweb; attach_db; ip link set toweb down
 try netpipe trace netns:web netns:db
-follow 'netpipe check'; again
+follow 'netpipe check'; retry again
 
 attach_web --host-ifname toweb; attach_db; ip link set toweb nomaster
 try netpipe trace netns:web netns:db
-follow 'netpipe check'; again
+follow 'netpipe check'; retry again
 
 attach_web; attach_db; ip -n web address flush scope global
 try netpipe trace netns:web netns:db
@@ -117,4 +117,4 @@ prints '192.0.2.6.*netns:db'
 
 add_shop; netpipe attach netns:web net:shop; netpipe attach netns:db net:shop; ip netns del "$(ip netns list | grep -o '^np[^ ]*\|^netpipe[^ ]*')"
 try netpipe trace netns:web netns:db
-follow 'netpipe check'; again
+follow 'netpipe check'; retry again
