@@ -14,11 +14,11 @@ try() {
 }
 
 # pick START [PLACEHOLDER=VALUE…] [-- WORDS]: prints the first command that begins with START in the output of `try`.
-# The command ends at its closing backtick, or else with its clause. WORDS are for a hint that names only its start.
+# It ends at its closing backtick or parenthesis, or else with its clause. WORDS are for a hint that names only its start.
 pick() {
   local command
   command=$(grep -v '^Usage:' <<<"$advice" |
-    grep -m 1 -oP "(?<=\`)\Q$1\E[^\`]*|(?<!\`)\Q$1\E.*?(?=, |; (?!netpipe)|\"}|$)") || { echo "no command begins with: $1" >&2; return 1; }
+    grep -m 1 -oP "(?<=\`)\Q$1\E[^\`]*|(?<=\()\Q$1\E[^)]*|(?<!\`)\Q$1\E.*?(?=, |; (?!netpipe)|\"[},]|$)") || { echo "no command begins with: $1" >&2; return 1; }
   command=${command%%$'\n'*}
   while shift && (($#)) && [[ $1 != -- ]]; do
     [[ $command == *"${1%%=*}"* ]] || { echo "no ${1%%=*} in: $command" >&2; return 1; }
@@ -184,6 +184,49 @@ wipe() {
   retry test ! -e "/proc/$pid"
   ip netns del "netpipe.fabric-$(readlink "$1/id" | head -c 8)"
   rm -r "$1"
+}
+
+# as_machine DIGIT COMMAND…: runs a command on a machine whose firmware has a UUID of its own.
+# shellcheck disable=SC2016 # the inner shell expands it
+as_machine() {
+  unshare --mount sh -ec 'mount -t tmpfs class /sys/class; mkdir -p /sys/class/dmi/id
+    echo "4c4c4544-0042-4d10-8051-b4c04f4e313$0" >/sys/class/dmi/id/product_uuid; exec "$@"' "$@"
+}
+
+# member NUMBER [OPTION…]: runs the member mNUMBER of a store, with the ports NUMBER379 and NUMBER380.
+member() {
+  exec netpipe kv serve --name "m$1" --data-dir "m$1" --listen-client "${STORE%:*}:${1}379" \
+    --listen-peer "http://127.0.0.1:${1}380" "${@:2}"
+}
+
+# start_store [OPTION…]: m2 answers at $STORE, which `netpipe kv` then uses.
+STORE=http://127.0.0.1:2379
+start_store() {
+  export ETCDCTL_ENDPOINTS=$STORE ETCDCTL_COMMAND_TIMEOUT=60s
+  start m2.log member 2 "$@"
+  retry netpipe kv get greeting
+}
+
+# share_store: this host keeps its records in m2.
+share_store() {
+  start_store "$@"
+  netpipe setup --kv "$STORE"
+}
+
+# start_lan_store: m2 answers h2 as well.
+start_lan_store() {
+  add_uplink
+  STORE=http://192.0.2.1:2379
+  start_store --insecure
+}
+
+# fill_store: writes until m2 has used up its quota.
+fill_store() { retry sh -c 'head -c 300000 /dev/urandom | netpipe kv put jobs; netpipe kv alarm list | grep NOSPACE'; }
+
+# stop: ends the command that `start` has started last.
+stop() {
+  kill "$!"
+  wait "$!" || true
 }
 
 "$1"
