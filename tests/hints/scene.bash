@@ -229,5 +229,11 @@ stop() {
   wait "$!" || true
 }
 
+# killed_at POINT COMMAND…: kills netpipe at that fault point.
+killed_at() { NETPIPE_FAULT=kill:$1 fails "${@:2}"; }
+
+# in_router COMMAND…: runs a command in the router of the only tenant.
+in_router() { ip netns exec "$(ip netns list | grep -o '^np[^ ]*\|^netpipe[^ ]*')" "$@"; }
+
 "$1"
 eval "$2"

@@ -35,6 +35,7 @@ table_tests! {
     fabric needs "nftables" "vxlan",
     networks needs "nftables" "macvlan" "ovs",
     other_tools needs "nftables" "vxlan" "tbf",
+    repairs needs "nftables" "vxlan" "tbf",
     store needs "nftables" "vxlan",
     tips needs "nftables" "macvlan" "vxlan" "tbf" "ovs",
     trace needs "nftables" "macvlan",
