@@ -232,6 +232,19 @@ stop() {
 # killed_at POINT COMMAND…: kills netpipe at that fault point.
 killed_at() { NETPIPE_FAULT=kill:$1 fails "${@:2}"; }
 
+# cni COMMAND FIELDS: calls netpipe for the namespace web, as a runtime does with the network `lan`.
+# With `type=bridge`, netpipe only manages the addresses for that plugin.
+cni() {
+  CNI_COMMAND=$1 CNI_CONTAINERID=web CNI_NETNS=/run/netns/web CNI_IFNAME=eth0 CNI_PATH=$WORK netpipe \
+    <<<"{\"cniVersion\": \"1.0.0\", \"name\": \"lan\", \"type\": \"${type-netpipe}\", $2}"
+}
+
+# netavark_create FIELDS: asks netpipe for the network `lan`, as `podman network create` does.
+netavark_create() {
+  netpipe create <<<"{\"name\": \"lan\", \"id\": \"$(printf %064d 1)\", \"driver\": \"netpipe\", \"ipv6_enabled\": false,
+    \"internal\": false, \"dns_enabled\": false, \"subnets\": [{\"subnet\": \"10.2.0.0/24\"}], $1}"
+}
+
 # in_router COMMAND…: runs a command in the router of the only tenant.
 in_router() { ip netns exec "$(ip netns list | grep -o '^np[^ ]*\|^netpipe[^ ]*')" "$@"; }
 

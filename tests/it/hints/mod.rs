@@ -36,6 +36,7 @@ table_tests! {
     networks needs "nftables" "macvlan" "ovs",
     other_tools needs "nftables" "vxlan" "tbf",
     repairs needs "nftables" "vxlan" "tbf",
+    setup needs "nftables" "macvlan" "vxlan",
     store needs "nftables" "vxlan",
     tips needs "nftables" "macvlan" "vxlan" "tbf" "ovs",
     trace needs "nftables" "macvlan",
