@@ -33,6 +33,7 @@ table_tests! {
     bridges needs "nftables" "iptables" "vxlan" "ovs",
     docker needs "nftables" "vxlan",
     fabric needs "nftables" "vxlan",
+    managers needs "nftables" "vxlan" "tbf",
     networks needs "nftables" "macvlan" "ovs",
     other_tools needs "nftables" "vxlan" "tbf",
     repairs needs "nftables" "vxlan" "tbf",
