@@ -176,6 +176,20 @@ list_fabric() { netpipe fabric status 2>&1 || true; }
 on_h2() { NETPIPE_STATE_DIR=$WORK/h2 NETPIPE_SETUP_ROOT=$WORK/h2 NETPIPE_HOST=h2 nsenter --net=/run/netns/router "$@"; }
 join_h2() { on_h2 netpipe fabric join "$(netpipe fabric token)"; }
 
+# start_trio: this host, h2 and h3 are the managers of a fabric. `on h2 …` runs a command there.
+start_trio() {
+  host h2 192.0.2.2/24
+  host h3 192.0.2.3/24
+  ip address add 192.0.2.1/24 dev switch
+  netpipe fabric init --transport vxlan --advertise 192.0.2.1
+  start_agent
+  for name in h2 h3; do
+    retry on "$name" netpipe fabric join "$(netpipe fabric token)"
+    agent "$name"
+  done
+  for name in h2 h3; do retry shows "^ *$name .* voter " netpipe fabric status; done
+}
+
 # wipe STATE_DIR: a host without an agent is installed anew. Its controller has outlived `fabric init` or `fabric join`.
 wipe() {
   local pid

@@ -36,6 +36,7 @@ table_tests! {
     managers needs "nftables" "vxlan" "tbf",
     networks needs "nftables" "macvlan" "ovs",
     other_tools needs "nftables" "vxlan" "tbf",
+    quorum needs "nftables" "vxlan",
     repairs needs "nftables" "vxlan" "tbf",
     setup needs "nftables" "macvlan" "vxlan",
     store needs "nftables" "vxlan",
