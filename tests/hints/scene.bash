@@ -155,6 +155,16 @@ services:
 END
 }
 
+# redeclare NAME [OPTION…]: netpipe has this network of a tenant, and Docker's is created with these further options.
+redeclare() {
+  netpipe network add "$1"
+  retry docker network inspect "$1" >/dev/null
+  netpipe agent pause
+  retry docker network rm "$1"
+  docker network create -d netpipe --ipam-driver netpipe -o "tenant=$1" "${@:2}" "$1"
+  netpipe agent resume
+}
+
 # start_fabric: this host manages one, and the namespace `router` can join it as h2.
 start_fabric() {
   add_uplink

@@ -6,6 +6,7 @@
 use crate::checkout;
 use crate::compose_hooks::ScenarioPrograms;
 use crate::docker::compose::project::COMPOSE_2_ENV_VAR;
+use crate::docker::engine::skip_unless_docker_28;
 use crate::support::needs;
 
 fn run_table(table: &str, features: &[&str]) {
@@ -44,4 +45,10 @@ table_tests! {
     trace needs "nftables" "macvlan",
     tunnels needs "nftables" "vxlan",
     vlans needs "vlan_filtering" "vlan" "gretap" "netem",
+}
+
+#[test]
+fn docker_networks() {
+    skip_unless_docker_28();
+    run_table("docker_networks", &["nftables"]);
 }
