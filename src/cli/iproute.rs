@@ -68,7 +68,8 @@ fn describe_temporary_change(command: &[OsString]) -> Option<String> {
              attach` command and add `--route SUBNET,via=GATEWAY,table=N`"
         )),
         ["tc", _, verb, ..] if is_one_of(TC_VERBS, verb) => Some(format!(
-            "this change {LOST}; `netpipe shape` records a rate, a delay or packet loss"
+            "this change {LOST}; for a rate, a delay or packet loss that lasts, undo it and use \
+             `netpipe shape`"
         )),
         _ => None,
     }

@@ -116,3 +116,8 @@ start_pair; on_h2 nft 'add table ip own; add chain ip own in { type filter hook 
 try netpipe fabric status
 at=on_h2 status=1 follow 'netpipe status'
 prints 4789
+
+start_pair; add_tunnel; on_h2 netpipe tunnel add vxlan vx1 --vni 1 --remote 192.0.2.1 --bridge br0; attach_web; on_h2 netpipe attach netns:db br1 10.0.0.6/24
+try netpipe trace netns:web 10.0.0.6
+at=on_h2 follow 'netpipe attach'
+reaches web 10.0.0.6

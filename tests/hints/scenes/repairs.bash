@@ -137,3 +137,16 @@ attach_web; ip netns del web
 try netpipe shape netns:web --rate 1mbit
 follow 'netpipe gc'
 omits netns:web netpipe list
+
+killed_at 1 attach_web
+try netpipe status
+follow 'netpipe gc'; again
+attach_web
+
+add_shop; netpipe attach netns:db net:shop; attach_web --gateway 10.0.0.1; netpipe attach netns:web net:shop; ip -n web route add 10.1.0.2 dev eth1
+try netpipe trace netns:web netns:db
+follow 'netpipe route'; again
+
+attach_web; attach_db; listen db 80; ip netns exec db nft 'add table ip own; add chain ip own in { type filter hook input priority 0; policy drop; }'
+try netpipe trace netns:web netns:db 80
+follow 'netpipe exec'; again

@@ -150,7 +150,10 @@ fn reject_unconfigured_shared_store(state_dir: &Path) -> Result<()> {
         "configure it for all commands, hooks and services: {}",
         command!("netpipe setup --kv", members)
     ))
-    .with_hint("or switch to the host's embedded store: netpipe setup --kv embedded"))
+    .with_hint(
+        "or switch to the host's embedded store, which gets these records only if you run that \
+         command first: netpipe setup --kv embedded",
+    ))
 }
 
 /// Returns whether the embedded store has records and supersedes `copy`, the local copy of a shared

@@ -18,6 +18,7 @@ use netpipe_containers::{EngineClient, engine_status};
 use netpipe_context::Context;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_reconcile::{DriftRemedy, ObjectReconcileOutcome, ReconcileScope};
+use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_spec::Target;
 use netpipe_sys::ovsdb;
 use netpipe_sys::signal::Interrupt;
@@ -222,6 +223,14 @@ fn build_drift_summary_finding(code: FindingCode, drifted: &[&ObjectReconcileOut
 
 fn suggest_drift_fix(outcome: &ObjectReconcileOutcome) -> Option<String> {
     let remedy = outcome.diff.remedy.as_ref()?;
+    // A repair does not finish an interrupted attach: it rolls it back, and fails.
+    if *remedy == DriftRemedy::Repair
+        && let Some(record) = outcome.object.attachment_record()
+        && record.phase() == LifecyclePhase::Pending
+    {
+        let fix = "its attach did not finish: run `netpipe gc`, and attach it again";
+        return Some(fix.to_owned());
+    }
     // Suggest repairing only this target: a repair of the whole host would also undo the routes of
     // unrelated VPN containers.
     if *remedy == DriftRemedy::Repair

@@ -293,8 +293,10 @@ impl PathWalker<'_> {
             let mut gateways = gateways.into_iter().flatten();
             let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
             let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
-            let hint = command!("netpipe route", from.name, "add", ip, "via", via, "dev", ifname)
-                .to_string();
+            // The route that leads elsewhere may be one to this very address.
+            let hint =
+                command!("netpipe route", from.name, "replace", ip, "via", via, "dev", ifname)
+                    .to_string();
             Blockage::new(&from.name, reason, hint)
         })
     }

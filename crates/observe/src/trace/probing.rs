@@ -48,6 +48,14 @@ pub(super) fn probe_path_and_explain_loss(
     if connection == Some(TcpProbeResult::Accepted) {
         return Ok(None);
     }
+    // A firewall's hint must open the port that was asked about, and not just let pings pass.
+    if let Some(port) = port
+        && connection.is_some()
+        && let Some(blockage) = walker.check_firewalls_for_port(Some(egress), port)?
+        && blockage.is_certain
+    {
+        return Ok(Some(blockage.with_proof("the connection was not accepted")));
+    }
 
     // Look for a rule whose counter shows the drops, unless the predicted cause is already certain.
     let is_certain = predicted.as_ref().is_some_and(|blockage| blockage.is_certain);

@@ -23,6 +23,7 @@ use netpipe_base::{Result, command};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::loop_detection::{BridgeForwardingSnapshot, BridgePortForwardingSnapshot};
 use netpipe_host::tunnel;
+use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
 /// Keeps only the `probers` that satisfy `is_preferred`, or all of them if none does.
@@ -174,7 +175,9 @@ impl<'a> PathWalker<'a> {
             && remote.kind == LinkKind::Bridge
             && self.destination_tunnel_end().is_none()
         {
-            missing_remote_end_fault(first_prober.local_end, &remote.owner.host, Some(&remote.link))
+            let (local_end, host) = (first_prober.local_end, &remote.owner.host);
+            self.find_end_on_other_bridge_fault(local_end)
+                .unwrap_or_else(|| missing_remote_end_fault(local_end, host, Some(&remote.link)))
         } else {
             self.tunnel_probers.extend(probers);
             self.no_answer_fault(first_prober)
@@ -215,6 +218,27 @@ impl<'a> PathWalker<'a> {
             .iter()
             .filter(may_be_on_bridge)
             .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
+    }
+
+    /// Returns a fault if the tunnel's other end is on another bridge of the destination's host. A
+    /// second tunnel with that key could not be added there.
+    fn find_end_on_other_bridge_fault(&self, local_end: &TunnelEnd) -> Option<TunnelFault> {
+        let remote = self.remote_attachment?;
+        let host = &remote.owner.host;
+        let mut ends = self.tunnel_topology().ends.iter();
+        let end = ends.find(|end| end.record.host == *host && local_end.pairs_with(end))?;
+        let bridge = end.record.bridge.as_ref()?;
+
+        let AttachmentId { target, ifname, .. } = &remote.owner;
+        let name = &local_end.record.name;
+        let detail = format!(
+            "tunnel `{name}` leads to `{bridge}` on host `{host}`, and `{target}` is on `{}`",
+            remote.link
+        );
+        let addresses = Vec::from_iter(remote.addresses.iter().map(ToString::to_string));
+        let attach = command!("netpipe attach", target, bridge, ..addresses)
+            .words(command!("--ifname", ifname, "--exact"));
+        Some(TunnelFault::new(detail, format!("on `{host}`: {attach}")))
     }
 
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
