@@ -117,11 +117,14 @@ impl Choice {
             |words: &str| ModelStep::netpipe(format!("compose --project-name=p {words} net"));
         let port = [LinkSelector::on_host(NIC), LinkSelector::on_host("br2")];
         match (random.u8(..9), self.coin) {
+            // A named list replaces the earlier one.
             (0..=2, _) => ModelStep::netpipe(format!("bridge add {bridge} --address {address}"))
-                .expect_address(on, bridge, &address),
+                .expect_address(on, bridge, &address)
+                .allow_address_loss([on]),
             (3, _) => ModelStep::netpipe(format!("bridge del {bridge}")).expect_address_removal(on),
             (4, true) => ModelStep::netpipe(format!("{add_tunnel} --address {address}"))
-                .expect_address(tunnel, "vx0", &address),
+                .expect_address(tunnel, "vx0", &address)
+                .allow_address_loss([tunnel]),
             (4, false) => ModelStep::netpipe(format!("{add_tunnel} --bridge {bridge}")),
             (5, _) => ModelStep::netpipe("tunnel del vx0").expect_address_removal(tunnel),
             (6, _) => compose(&format!("up --bridge={bridge} --bridge-address={address}"))
