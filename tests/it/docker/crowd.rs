@@ -122,7 +122,7 @@ fn status_threads_and_store_reads_do_not_grow_with_containers() {
         let line = format!("-fqq -s 400 -e trace=%process,sendto {program} status");
         let strace = site.host.command_as("strace", line).envs(variables.clone());
         let calls = strace.run().status(0).err;
-        ["CLONE_THREAD", "/v1/networks/shop"].map(|call| calls.matches(call).count())
+        ["CLONE_THREAD", "/netpipe/v1/"].map(|call| calls.matches(call).count())
     };
 
     start(0);
