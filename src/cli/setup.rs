@@ -16,7 +16,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ManPageAndCompletionFiles};
+use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, InstalledHelpFiles};
 use netpipe_host::setup::{
     self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
     runc_wrapper, systemd,
@@ -416,13 +416,13 @@ fn warn_if_undo_unblocks_engine_dns(ctx: &Context, out: &ConsolePrinter) {
 
 /// Renders the manual pages and completions to install. Returns an empty set if a package provides
 /// them.
-pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ManPageAndCompletionFiles> {
+pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<InstalledHelpFiles> {
     if man_pages::is_installed_by_package(paths) {
-        return Ok(ManPageAndCompletionFiles::default());
+        return Ok(InstalledHelpFiles::default());
     }
 
     let render_script = |(name, path, _)| Ok((path, super::completions::generate_script(name)?));
-    Ok(ManPageAndCompletionFiles {
+    Ok(InstalledHelpFiles {
         pages: super::man::render_all_pages()?,
         scripts: COMPLETION_FILES.into_iter().map(render_script).collect::<Result<_>>()?,
     })
@@ -431,7 +431,7 @@ pub(super) fn render_shell_help_files(paths: &SetupPaths) -> Result<ManPageAndCo
 /// Installs the manual pages and completions, and removes obsolete ones. A failure is only a
 /// warning, because the host works without these files.
 pub(super) fn sync_man_and_completion_files(
-    man_files: Result<ManPageAndCompletionFiles>,
+    man_files: Result<InstalledHelpFiles>,
     paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
@@ -445,7 +445,7 @@ pub(super) fn sync_man_and_completion_files(
 
 fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> Vec<SetupFileStep> {
     // Installing an empty set makes every installed file obsolete.
-    let no_files = ManPageAndCompletionFiles::default();
+    let no_files = InstalledHelpFiles::default();
     sync_man_and_completion_files(Ok(no_files), paths, dry_run, out)
 }
 

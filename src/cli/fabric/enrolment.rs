@@ -18,7 +18,7 @@ use netpipe_fabric::{
     UnderlayOptions, not_in_fabric_error,
 };
 use netpipe_host::firewall_check;
-use netpipe_host::setup::man_pages::ManPageAndCompletionFiles;
+use netpipe_host::setup::man_pages::InstalledHelpFiles;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_sys::signal::Interrupt;
@@ -141,7 +141,7 @@ fn enrol_and_install_man_pages(
 /// The manual pages and completions, which a thread renders during an enrolment.
 pub(super) struct PendingManPages {
     /// `None` on a host without systemd, where the enrolment installs nothing.
-    render_thread: Option<JoinHandle<Result<ManPageAndCompletionFiles>>>,
+    render_thread: Option<JoinHandle<Result<InstalledHelpFiles>>>,
 }
 
 impl PendingManPages {

@@ -36,9 +36,9 @@ pub const COMPLETION_FILES: [(&str, &str, &str); 4] = [
 /// netpipe's scripts from others.
 pub const COMPLETION_ENV_VAR: &str = "NETPIPE_COMPLETE";
 
-/// The complete set of manual pages and completion scripts that the host should have.
+/// The manual pages, completion scripts and schema that the host should have.
 #[derive(Debug, Default)]
-pub struct ManPageAndCompletionFiles {
+pub struct InstalledHelpFiles {
     /// The manual pages, as file name and text.
     pub pages: Vec<(String, String)>,
     /// The completion scripts, as a path from [`COMPLETION_FILES`] and the script's text.
@@ -60,7 +60,7 @@ pub fn find_installed_schema(paths: &SetupPaths) -> Option<PathBuf> {
     candidates.into_iter().find(is_current)
 }
 
-impl ManPageAndCompletionFiles {
+impl InstalledHelpFiles {
     /// Writes these manual pages and completion scripts, and removes any others that netpipe
     /// installed. Returns one step for all pages together, and one for each script that exists or
     /// should exist.

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{list_missing_parent_dirs, remove_if_exists, write_atomically};
-use super::man_pages::{COMPLETION_FILES, MAN_PAGES_DIR, ManPageAndCompletionFiles};
+use super::man_pages::{COMPLETION_FILES, InstalledHelpFiles, MAN_PAGES_DIR};
 use super::podman::PodmanNetworkDirs;
 use super::systemd::{self, UnitStatus};
 use super::units::UNIT_TEMPLATES;
@@ -107,7 +107,7 @@ impl SetupRollbackSnapshot {
     /// ones come back with the other files.
     fn remove_man_pages_and_completions(&self) {
         let dry_run = false;
-        let _ = ManPageAndCompletionFiles::default().install(&self.paths, dry_run);
+        let _ = InstalledHelpFiles::default().install(&self.paths, dry_run);
     }
 
     /// Enables and starts the units that were enabled or active before the setup. Those that were
