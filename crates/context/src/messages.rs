@@ -56,6 +56,9 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         Step::Tunnel(TunnelStep::BridgeMtu { bridge, mtu, before, .. }) => {
             format!("the MTU of bridge `{bridge}` is {before}, the tunnel's {mtu}")
         }
+        Step::Tunnel(TunnelStep::SetFragments { name, on: true, .. }) => {
+            format!("`{name}` does not fragment large packets")
+        }
         Step::Tunnel(TunnelStep::AddRoute { to, .. }) => format!("the route to {to} is missing"),
         Step::Tunnel(TunnelStep::AddPeer { host, .. }) => format!("peer {host} is missing"),
         other => format!("`{}` was not done", other.to_shell_command(NsenterPrefix::NONE)),

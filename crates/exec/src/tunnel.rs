@@ -46,6 +46,12 @@ impl Executor<'_> {
             TunnelStep::SetRemote { name, remote, .. } => {
                 self.set_tunnel_remote(name, *remote).map(|()| true)
             }
+            TunnelStep::SetFragments { name, on, .. } => {
+                let gre = self.read_tunnel(name)?;
+                tunnel::set_fragments(self.host, &gre, *on)
+                    .or_fail_with(|| format!("cannot change whether tunnel `{name}` fragments"))
+                    .map(|()| true)
+            }
             TunnelStep::TakeOverPeer { name, from, remote, .. } => {
                 let receiver = self.read_tunnel(name)?;
                 let previous = self.read_tunnel(from)?;

@@ -59,9 +59,31 @@ pub fn plan_converging_all_tunnel_links(
                 bridge_default_pvid(kernel_state),
             ),
         };
-        steps.extend(plan_converging_one_tunnel_link(&link_record, kernel_state, &port));
+        let fragmentation_change = plan_fragmentation(old_record, &link_record, kernel_state);
+        let other_changes = plan_converging_one_tunnel_link(&link_record, kernel_state, &port);
+        // A link fragments for as long as its MTU exceeds that of its path.
+        if record.fragments {
+            steps.extend(fragmentation_change.into_iter().chain(other_changes));
+        } else {
+            steps.extend(other_changes.into_iter().chain(fragmentation_change));
+        }
     }
     steps
+}
+
+/// Plans turning fragmentation on or off for a link that stays. Only fragmentation that
+/// `old_record` asked for is turned off.
+fn plan_fragmentation(
+    old_record: &TunnelRecord,
+    record: &TunnelRecord,
+    kernel_state: &TunnelKernelState,
+) -> Option<Step> {
+    let link_fragments = kernel_state.tunnel.as_ref()?.fragments;
+    let on = record.fragments || (link_fragments && !old_record.fragments);
+    (on != link_fragments && link_matches_record(record, kernel_state)).then(|| {
+        let kind = record.encap.link_kind();
+        Step::Tunnel(TunnelStep::SetFragments { name: record.name.clone(), kind, on })
+    })
 }
 
 /// Returns the VLANs that a port should have. A record's `vlan` is its access VLAN, and its `vlans`
@@ -365,12 +387,7 @@ pub fn link_matches_record(record: &TunnelRecord, kernel_state: &TunnelKernelSta
         // Compare the device only if the record names one: for a multicast group the kernel reports
         // its own choice.
         let dev_matches = record.dev.is_none() || tunnel.dev == kernel_state.dev;
-        // A link that fragments packets is also accepted for a record that does not ask for that.
-        let fragmentation_matches = tunnel.fragments || !record.fragments;
-        tunnel.encap.to_kernel_form() == record.encap.to_kernel_form()
-            && mac_matches
-            && dev_matches
-            && fragmentation_matches
+        tunnel.encap.to_kernel_form() == record.encap.to_kernel_form() && mac_matches && dev_matches
     })
 }
 

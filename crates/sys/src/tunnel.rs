@@ -132,7 +132,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
 
     let mut info_data = encode_info_data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
-        put_ignore_df_attributes(&mut info_data);
+        put_fragmentation_attributes(&mut info_data, true);
     }
 
     let mut message: LinkMessage = builder.build();
@@ -149,7 +149,6 @@ pub fn set_remote_ip(
 ) -> KernelResult<()> {
     let encap = TunnelEncapParams { remote: Some(remote), ..tunnel.encap.clone() };
 
-    let mut builder = LinkUnspec::new_with_ifindex(tunnel.link.index);
     let mut data = AttributeWriter::default();
     // VXLAN and Geneve keep the settings that a message omits, so they get just the new address.
     match encap.kind {
@@ -159,19 +158,48 @@ pub fn set_remote_ip(
         TunnelKind::Geneve => {
             put_ip_attribute(&mut data, ifla_geneve::REMOTE, ifla_geneve::REMOTE6, encap.remote);
         }
-        // Resend all settings, because GRE resets any that the message omits (`ipgre_netlink_parms`
-        // in net/ipv4/ip_gre.c).
         _ => {
-            builder = builder.mtu(tunnel.link.mtu);
             put_gre_attributes(&mut data, &encap, tunnel.dev);
             if tunnel.fragments {
-                put_ignore_df_attributes(&mut data);
+                put_fragmentation_attributes(&mut data, true);
             }
         }
     }
+    send_info_data(netlink, tunnel, data)
+}
+
+/// Chooses whether a GRE link over IPv4 fragments large packets. Its other settings are taken from
+/// `gre`.
+pub fn set_fragments(
+    netlink: &mut NetlinkSocket,
+    gre: &KernelTunnel,
+    on: bool,
+) -> KernelResult<()> {
+    let mut data = encode_info_data(&gre.encap, gre.dev);
+    put_fragmentation_attributes(&mut data, on);
+    send_info_data(netlink, gre, data)?;
+    if on {
+        return Ok(());
+    }
+
+    // The kernel accepts path MTU discovery only once the link has stopped ignoring DF.
+    send_info_data(netlink, gre, encode_info_data(&gre.encap, gre.dev))
+}
+
+/// Changes the settings that are specific to the tunnel's kind. GRE needs all of them and the MTU,
+/// because it resets any that the message omits (`ipgre_netlink_parms` in net/ipv4/ip_gre.c).
+fn send_info_data(
+    netlink: &mut NetlinkSocket,
+    tunnel: &KernelTunnel,
+    data: AttributeWriter,
+) -> KernelResult<()> {
+    let mut builder = LinkUnspec::new_with_ifindex(tunnel.link.index);
+    if tunnel.encap.kind.is_gre() {
+        builder = builder.mtu(tunnel.link.mtu);
+    }
 
     let mut message: LinkMessage = builder.build();
-    message.attributes.push(build_link_info(&encap, data));
+    message.attributes.push(build_link_info(&tunnel.encap, data));
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
@@ -212,10 +240,10 @@ fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     Ok(tunnels)
 }
 
-/// Lets a GRE tunnel fragment large packets, like `nopmtudisc ignore-df` in `ip link`.
-fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
+/// Writes what `ip link` calls `nopmtudisc`, with `ignore-df` or `noignore-df`.
+fn put_fragmentation_attributes(attrs: &mut AttributeWriter, ignores_df: bool) {
     attrs.put(ifla_gre::PMTUDISC, &[0]);
-    attrs.put(ifla_gre::IGNORE_DF, &[1]);
+    attrs.put(ifla_gre::IGNORE_DF, &[u8::from(ignores_df)]);
 }
 
 fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {

@@ -103,6 +103,49 @@ fn the_other_peer_of_a_gre_mesh_loses_no_packet() {
 }
 
 #[test]
+fn a_gre_mesh_keeps_its_links_when_it_starts_or_stops_fragmenting() {
+    if !needs("gretap") {
+        return;
+    }
+    let wan = Wan::new(2, 1500);
+    let [near, far] = [0, 1].map(|nth| &wan.hosts[nth]);
+    let tunnel = "tunnel add gretap wan --key 7 --bridge br0 --remote 192.0.9.2,192.0.2.2";
+    near.netpipe(tunnel).status(0);
+    far.netpipe("tunnel add gretap wan --key 7 --bridge br0 --remote 192.0.1.2").status(0);
+    let [web, db] = [(near, 1), (far, 2)].map(|(site, number)| {
+        let container = site.host.add_container("web");
+        site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24")).status(0);
+        container
+    });
+    near.host.sh("ip link add lan0 type veth peer lan1");
+
+    let list_indexes = || near.host.sh("ip -o link show master br0 type gretap | cut -d : -f 1");
+    let indexes = list_indexes();
+    let assert_fragmenting_links = |expected: usize| {
+        let links = near.host.sh("ip -d link show master br0 type gretap");
+        for flag in [" nopmtudisc ", " ignore-df "] {
+            assert_eq!(links.matches(flag).count(), expected, "{links}");
+        }
+        assert_eq!(list_indexes(), indexes);
+        near.netpipe("check").status(0);
+    };
+    assert_no_loss([(&web, "10.0.0.1"), (&db, "10.0.0.2")], || {
+        near.netpipe(format!("{tunnel} --mtu 1500")).status(0);
+        assert_fragmenting_links(2);
+        near.netpipe(format!("{tunnel} --mtu 1400 --exact")).status(0);
+        assert_fragmenting_links(0);
+
+        // The machines behind a NIC send frames that exceed the tunnel's MTU.
+        near.netpipe("bridge port add br0 lan0").status(0);
+        assert_fragmenting_links(2);
+        near.host.sh("ip link set wan type gretap noignore-df");
+        near.netpipe("check").status(1).stdout_has("`wan` does not fragment large packets");
+        near.netpipe("check --repair");
+        assert_fragmenting_links(2);
+    });
+}
+
+#[test]
 fn the_other_peer_of_vxlan_loses_no_flooded_packet() {
     if needs("vxlan") {
         change_around_a_peer(&format!("{VXLAN} --no-learning"), "", &[]);

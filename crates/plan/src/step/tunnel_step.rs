@@ -60,6 +60,13 @@ pub enum TunnelStep {
         remote: IpAddr,
         before: IpAddr,
     },
+    /// Chooses whether a GRE link over IPv4 fragments large packets. Turning that off takes two
+    /// messages.
+    SetFragments {
+        name: IfName,
+        kind: &'static str,
+        on: bool,
+    },
     /// Points a GRE link at the peer of the link `from`, which afterwards can only be deleted.
     /// Takes several messages.
     TakeOverPeer {
@@ -116,6 +123,7 @@ impl TunnelStep {
             Self::SetRemote { name, kind, remote, before } => {
                 Self::SetRemote { name, kind, remote: before, before: remote }
             }
+            Self::SetFragments { name, kind, on } => Self::SetFragments { name, kind, on: !on },
             Self::Rename { desired, before } => Self::Rename { desired: before, before: desired },
             Self::AddRoute { name, to } => Self::DelRoute { name, to },
             Self::DelRoute { name, to } => Self::AddRoute { name, to },
@@ -142,6 +150,13 @@ impl TunnelStep {
             Self::SetRemote { name, kind, remote, .. } => {
                 command!("ip link set", name, "type", kind, "remote", remote).to_string()
             }
+            Self::SetFragments { name, kind, on: true } => {
+                command!("ip link set", name, "type", kind, "nopmtudisc ignore-df").to_string()
+            }
+            Self::SetFragments { name, kind, on: false } => join_lines([
+                command!("ip link set", name, "type", kind, "noignore-df"),
+                command!("ip link set", name, "type", kind, "pmtudisc"),
+            ]),
             Self::TakeOverPeer { name, kind, from, remote } => join_lines([
                 command!("ip link set", from, "type", kind, "local any"),
                 command!("ip link set", name, "type", kind, "remote", remote),

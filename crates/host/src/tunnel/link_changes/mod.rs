@@ -295,7 +295,6 @@ fn has_same_encap_except_remote(kernel_tunnel: &KernelTunnel, after: &TunnelReco
         TunnelEncapParams { remote: after.encap.remote, ..kernel_tunnel.encap.clone() };
     encap_with_new_remote.to_kernel_form() == after.encap.to_kernel_form()
         && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
-        && kernel_tunnel.fragments == after.fragments
 }
 
 /// Returns whether a link is a port of the new record's bridge. Only such a link has `vlans` set.
