@@ -92,3 +92,24 @@ impl Release {
         package
     }
 }
+
+/// Installs an archive or a package of `scripts/release`, or the programs that `cargo install` has
+/// put into a directory.
+pub fn install_by_the_manual(machine: &Machine, path: &Path) {
+    let name = path.file_name().unwrap().display();
+    let command = if path.is_dir() {
+        for program in ["netpipe", "netpipe-member"] {
+            machine.copy_in(path.join(program), &format!("/usr/local/bin/{program}"));
+        }
+        "netpipe setup"
+    } else {
+        machine.copy_in(path, &format!("/download/{name}"));
+        if path.extension().is_some_and(|extension| extension == "deb") {
+            "cd /download; apt install ./netpipe_*_amd64.deb"
+        } else {
+            machine.copy_in(path.with_file_name("install.sh"), "/download/install.sh");
+            "cd /download; sh install.sh netpipe-*-linux-amd64.tar.gz"
+        }
+    };
+    machine.run_slow(command).status(0);
+}

@@ -1,13 +1,17 @@
 //! docs/site.md and README's first screen, on four machines with nginx and PostgreSQL.
 //!
 //! Each tenant has a witness on each host, which broadcasts a mark and records all frames that reach it.
+//! With NETPIPE_TEST_INSTALL, h1 installs that release's archive, package or directory of programs.
+
+use std::env;
+use std::path::PathBuf;
 
 use crate::checkout::{self, require_env_var};
 use crate::fabric::{boot_hosts, find_block_commands};
 use crate::machine::Machine;
 use crate::needs;
 use crate::readme::install_compose;
-use crate::release::Release;
+use crate::release::{Release, install_by_the_manual};
 use crate::ssh::{on_each_host, set_hostnames, set_up_ssh};
 
 const GUIDE: &str = include_str!("../../docs/site.md");
@@ -29,12 +33,12 @@ fn the_guide_runs_and_hosts_are_added_renumbered_removed_and_rebooted() {
     if !(needs("vlan_filtering") && needs("gre") && needs("nftables")) {
         return;
     }
-    let release = Release::current();
-    let (_router, hosts) = boot_hosts([Some(&release.program_path()), None, None, None]);
+    let (_router, hosts) = boot_hosts([None; 4]);
     let [h1, h2, h3, h4] = &hosts;
     set_up_ssh(&hosts);
     set_hostnames(&hosts);
     on_each_host(&hosts, install_applications);
+    install_netpipe(&hosts);
 
     create_the_site(&hosts);
     assert_serves(&[h1, h2], h3);
@@ -88,13 +92,23 @@ fn install_applications(host: &Machine) {
         r#"docker commit -c 'CMD ["nginx", "-g", "daemon off;"]' $(docker create nginx:1 true) nginx
         docker container prune -f"#,
     );
-    // Unlike a release, a debug build needs its libraries in the sidecar's image.
-    host.sh("docker tag apps busybox");
     host.write("/site/witness.sh", include_str!("site-witness.sh"));
     for name in ["compose.yaml", "acme.env", "emca.env"] {
         let example = format!("{}/examples/compose/site/{name}", checkout::REPO_ROOT);
         host.copy_in(example, &format!("/site/{name}"));
     }
+}
+
+/// Installs netpipe on h1, from where `fabric add` copies it.
+fn install_netpipe(hosts: &[Machine; 4]) {
+    if let Some(path) = env::var_os("NETPIPE_TEST_INSTALL").filter(|path| !path.is_empty()) {
+        install_by_the_manual(&hosts[0], &PathBuf::from(path));
+        return;
+    }
+
+    Release::current().install(&hosts[0]);
+    // Unlike a release, a debug build needs its libraries in the sidecar's image.
+    on_each_host(hosts, |host| drop(host.sh("docker tag apps busybox")));
 }
 
 /// Runs the guide's block that contains `piece`.
