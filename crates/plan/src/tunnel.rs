@@ -79,8 +79,10 @@ fn plan_fragmentation(
     kernel_state: &TunnelKernelState,
 ) -> Option<Step> {
     let link_fragments = kernel_state.tunnel.as_ref()?.fragments;
-    let on = record.fragments || (link_fragments && !old_record.fragments);
-    (on != link_fragments && link_matches_record(record, kernel_state)).then(|| {
+    let on = record.fragments;
+    // A link that has stopped fragmenting may still lack the second message of a killed command.
+    let needs_change = if on { !link_fragments } else { old_record.fragments };
+    (needs_change && link_matches_record(record, kernel_state)).then(|| {
         let kind = record.encap.link_kind();
         Step::Tunnel(TunnelStep::SetFragments { name: record.name.clone(), kind, on })
     })
