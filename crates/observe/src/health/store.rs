@@ -47,10 +47,11 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
         .connect_shared_store(remote)
         .and_then(|kv| kv.range(&request).map_err(Into::into));
     Some(match result {
-        Ok(response) => Finding::ok(
-            "store",
-            format!("{urls}, revision {}, {} keys", response.revision, response.count),
-        ),
+        Ok(response) => {
+            let (revision, count) = (response.revision, response.count);
+            let noun = if count == 1 { "key" } else { "keys" };
+            Finding::ok("store", format!("{urls}, revision {revision}, {count} {noun}"))
+        }
         Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),
     })
 }
