@@ -28,6 +28,22 @@ fn note(scene: &FabricFixture, guest: &TenantContainer, state: &str) {
     }
 }
 
+/// After an outage of a second, an agent only gets the changes that it has missed.
+#[test]
+fn agent_that_has_noticed_no_outage_disconnects_a_container_whose_address_has_moved() {
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let guest = scene.start_container(2, "shop", 9);
+    (1..=2).for_each(|number| drop(scene.run_until_ok(number, "check")));
+
+    let moved = json!({ "version": 1, "note": "netpipe:h1/docker/web/4f/7f" }).to_string();
+    scene.netpipe(1, ["kv", "put", "/netpipe/v1/addresses/shop/10.1.0.9", &moved]).status(0);
+    until_within(FAILOVER_TIMEOUT, "the container keeps its address", || {
+        let addresses = guest.container.sh("ip -o address");
+        (!addresses.contains("10.1.0.9")).ok_or(addresses)
+    });
+}
+
 #[test]
 fn host_without_the_store_reaches_no_new_tenant_and_loses_moved_addresses() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");

@@ -5,6 +5,7 @@
 //! copy.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,9 +106,13 @@ impl StoreEventSource {
             RecordChange::OtherAttachment(record) => {
                 self.emit_backend_events_and_queue_cleanup(record);
             }
-            RecordChange::Address(_, _, record) => {
+            RecordChange::Address(network, ip, record) => {
                 self.queue_checks_for_changed_store_key(key, !record.now.exists());
                 self.queue_checks_if_ip_disputed_or_lost(record);
+                // After an outage that was too short to be noticed, no check of everything follows.
+                if self.takes_ip_from_local_attachment(network, *ip, record, contents) {
+                    self.inbox.add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+                }
             }
             RecordChange::Service(_, record) => {
                 self.queue_checks_for_changed_store_key(key, !record.now.exists());
@@ -312,6 +317,30 @@ impl StoreEventSource {
         if was_reserved && !is_reserved {
             self.inbox.add(WorkKey::Store, COMMAND_SETTLE_DELAY);
         }
+    }
+
+    /// Returns whether the address's record stops naming an attachment of this host that still has
+    /// the address.
+    fn takes_ip_from_local_attachment(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+        record: &RecordTransition<'_, AddressRecord>,
+        contents: &CacheContents,
+    ) -> bool {
+        let [old_owner, new_owner] =
+            record.before_and_after().map(|address| address?.owner.as_ref());
+        let Some(owner) = old_owner.filter(|id| id.host == self.host && old_owner != new_owner)
+        else {
+            return false;
+        };
+
+        let key = keys::attachment_key(owner);
+        let bytes = contents.get(&key);
+        let attachment = RecordTransition::for_attachment(&key, None, bytes.as_deref()).now;
+        attachment
+            .get()
+            .is_some_and(|record| !record.is_unfinished() && record.has_address(Some(network), ip))
     }
 
     fn emit_backend_events_and_queue_cleanup(
