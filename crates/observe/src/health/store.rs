@@ -48,7 +48,8 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
         .and_then(|kv| kv.range(&request).map_err(Into::into));
     Some(match result {
         Ok(response) => {
-            let (revision, count) = (response.revision, response.count);
+            let revision = response.revision;
+            let count = response.count;
             let noun = if count == 1 { "key" } else { "keys" };
             Finding::ok("store", format!("{urls}, revision {revision}, {count} {noun}"))
         }
