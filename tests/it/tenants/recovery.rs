@@ -88,6 +88,45 @@ fn a_killed_removal_leaves_no_uplink_without_nats_table() {
     }
 }
 
+/// An exit and an outbound list need tables inside the containers. An exit applies to both networks.
+#[test]
+fn a_repeat_finishes_a_killed_change_inside_the_containers() {
+    let site = TenantFixture::new();
+    let host = &site.host;
+    let members = [("a1", "shop", "10.1.0"), ("a2", "back", "10.2.0")];
+    let containers = members.map(|(name, network, subnet)| {
+        host.netpipe(format!("network add {network} --tenant acme --subnet {subnet}.0/24"))
+            .status(0);
+        let container = host.add_container(name);
+        host.netpipe(format!("attach netns:{name} net:{network}")).status(0);
+        container
+    });
+    let count_tables =
+        || containers.each_ref().map(|inside| inside.sh("nft list tables").lines().count());
+
+    for (add, remove, tables) in
+        [("--exit eth1", "--no-exit", [2, 2]), ("--out none", "--no-out", [2, 0])]
+    {
+        for step in 1.. {
+            let mut was_killed = false;
+            for (options, expected) in [(add, tables), (remove, [0, 0])] {
+                let line = format!("network add shop {options}");
+                let run = host.command(&line).inject_fault(&format!("kill:{step}")).run();
+                if run.code().is_none() {
+                    was_killed = true;
+                    host.netpipe(&line).status(0);
+                }
+                assert_eq!(count_tables(), expected, "`{line}`, killed at step {step}");
+                host.netpipe("check").status(0);
+            }
+            if !was_killed {
+                assert!(step > 2, "`{add}` has no steps");
+                break;
+            }
+        }
+    }
+}
+
 /// A repair compares the whole router, whose other ports may go at any moment with their containers.
 #[test]
 fn a_repair_succeeds_while_other_containers_end() {

@@ -24,7 +24,7 @@ use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
 use netpipe_exec::dns::resolv_conf::ResolvConf;
 use netpipe_exec::dry_run;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, OutboundList, TenantName};
+use netpipe_spec::{IfName, NetworkSpec, OutboundList, TenantName};
 use netpipe_sys::netns::Netns;
 
 fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
@@ -158,44 +158,10 @@ pub fn apply_attachment_acl_and_dns_block(
     Ok(())
 }
 
-/// Applies a recorded change of a network's outbound list: prepares the DNS server, calls
-/// `update_router`, and then updates DNS in this host's containers. The agents of other hosts
-/// update their own containers.
-pub fn apply_network_acl_and_dns_block(
-    ctx: &Context,
-    name: &NetworkName,
-    network: &NetworkSpec,
-    update_router: impl FnOnce() -> Result<()>,
-) -> Result<()> {
-    let tenant = network.tenant.as_ref();
-    let list = network.outbound.as_ref();
-    // Any address in the network's subnets may be a client of the default list.
-    preallow_resolved_ips_of_acl_domains(ctx, tenant, network.subnets.clone(), list);
-
-    update_router()?;
-
-    // Skip the attachments whose own list replaces the network's. A list in a VLAN, or one that may
-    // come from the container's image, merely narrows it.
-    let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| {
-        let own_list = record.own_access_lists().without_lists_from_image_labels().outbound;
-        record.network.as_ref() == Some(name)
-            && (own_list.is_none() || network.is_tenant_layer2_network())
-    });
-    sync_docker_dns_block_and_resolv_conf(ctx, &records)
-}
-
-/// Updates DNS blocking in a tenant's containers on this host, after the tenant's exit has changed.
-pub fn sync_dns_block_after_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
-    let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| record.tenant.as_ref() == Some(tenant));
-    sync_docker_dns_block_and_resolv_conf(ctx, &records)
-}
-
 /// Asks netpipe's DNS server to allow the addresses that it has already resolved for `clients`, for
 /// the domains in the new outbound list. Otherwise, applying the list would break the clients' open
 /// connections to those domains.
-fn preallow_resolved_ips_of_acl_domains(
+pub fn preallow_resolved_ips_of_acl_domains(
     ctx: &Context,
     tenant: Option<&TenantName>,
     clients: Vec<IpNetwork>,
@@ -214,29 +180,22 @@ fn preallow_resolved_ips_of_acl_domains(
     agent::call_dns_control_socket(&ctx.state_dir, &request);
 }
 
-fn sync_docker_dns_block_and_resolv_conf(
+/// Updates DNS in an attachment's container after a change of its network's outbound list or exit.
+pub fn sync_docker_dns_block_and_resolv_conf(
     ctx: &Context,
-    records: &[AttachmentRecord],
+    record: &AttachmentRecord,
 ) -> Result<()> {
-    for record in records {
-        match target_state::query_for_record(ctx, record) {
-            Ok(TargetState::Here(resolved_target)) => {
-                sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
-                hide_or_show_resolv_conf_servers(ctx, record);
-            }
-            // The target is not running. Its DNS is blocked when its link is created.
-            Ok(_) => {}
-            Err(error) => ctx.warn(format!(
-                "DNS in `{}` is updated only after `netpipe check --repair`: {error}",
-                record.owner.target
-            )),
+    match target_state::query_for_record(ctx, record) {
+        Ok(TargetState::Here(resolved_target)) => {
+            sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
+            hide_or_show_resolv_conf_servers(ctx, record);
         }
-    }
-
-    // One request is enough: it names a single container, but the DNS server first catches up with
-    // all records in the store.
-    if let Some(record) = records.last() {
-        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
+        // The target is not running. Its DNS is blocked when its link is created.
+        Ok(_) => {}
+        Err(error) => ctx.warn(format!(
+            "DNS in `{}` is updated only after `netpipe check --repair`: {error}",
+            record.owner.target
+        )),
     }
     Ok(())
 }

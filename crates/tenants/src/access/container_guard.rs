@@ -11,12 +11,13 @@ use super::desired::{
 };
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::{Context, links};
+use netpipe_context::{Context, agent, links};
 use netpipe_exec::access_lists::replace_or_delete_container_nft_table;
+use netpipe_host::dns::bypass_guard;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::OutboundDestination;
-use netpipe_spec::{AccessLists, NetworkName, NetworkSpec, TenantName};
+use netpipe_spec::{AccessLists, NetworkSpec, TenantName};
 use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -155,11 +156,30 @@ pub fn sync_container_filter_if_running(ctx: &Context, record: &AttachmentRecord
     Ok(())
 }
 
-/// Updates the tables in this host's containers after a change of a network's default lists or exit.
-pub fn sync_container_filters_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
-    let members = [AttachmentFilter::Network(name)];
-    for record in ctx.registry()?.find_attachments(&members)? {
-        sync_container_filter_or_warn(ctx, &record);
+/// Updates the tables and DNS in this host's `members` after a change of default lists or of an exit,
+/// and calls `update_router`. The agents of other hosts update their own containers.
+///
+/// The router comes last, because its drift is how a repeated command notices a killed one.
+pub fn sync_members_before_router(
+    ctx: &Context,
+    members: AttachmentFilter<'_>,
+    update_router: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let records = ctx.registry()?.find_attachments(&[members])?;
+    let mut last_cookie = None;
+    for record in &records {
+        sync_container_filter_or_warn(ctx, record);
+        if record.tenant.is_some() {
+            bypass_guard::sync_docker_dns_block_and_resolv_conf(ctx, record)?;
+            last_cookie = Some(record.netns_cookie);
+        }
+    }
+
+    update_router()?;
+    // One request is enough: it names a single container, but the DNS server first catches up with
+    // all records in the store.
+    if let Some(cookie) = last_cookie {
+        agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use super::late_members::EarlyMembers;
 use super::nat_gateways::{self, InboundRouting};
 use super::network_rollback::{self, NamedNetworkRecord, RecordChange};
 use super::{guard_setters, idle_reservations, resolve_request};
+use crate::access::container_guard;
 use crate::loop_guard::JoinVlanLastLockGuard;
 use crate::{ConvergeScope, exit};
 use netpipe_base::{Error, Result, unix_now_secs};
@@ -17,6 +18,7 @@ use netpipe_host::dns::bypass_guard;
 use netpipe_host::setup;
 use netpipe_plan::router::allocation;
 use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tenant_numbers::TakenTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, host};
@@ -342,7 +344,8 @@ pub(super) fn delete_if_unchanged(ctx: &Context, network: NamedNetworkRecord) ->
             Err(Error::conflict(format!("network `{name}` is in use again")))
         }
     })?;
-    converge_network_change(ctx, &networks, &[])
+    let no_new_exit = None;
+    converge_network_change(ctx, &networks, &[], no_new_exit)
 }
 
 /// Marks a network that Docker declared as permanent, so that it is kept after its last Docker
@@ -395,33 +398,37 @@ fn converge_network_change(
     ctx: &Context,
     old: &[NamedNetworkRecord],
     new: &[NamedNetworkRecord],
+    tenant_with_new_exit: Option<&TenantName>,
 ) -> Result<()> {
     let before = to_named_specs(old);
     let after = to_named_specs(new);
-    let converge = || {
-        // The router comes last, because its drift is how a repeated command notices a killed one.
-        for (name, new_spec) in &after {
-            let may_have_other_guards = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
-                old_name == name
-                    && (old_spec == new_spec
-                        || old_spec.default_access_lists() != new_spec.default_access_lists()
-                        || old_spec.uses_exit() != new_spec.uses_exit())
-            };
-            if before.iter().any(may_have_other_guards) {
-                crate::access::container_guard::sync_container_filters_of_network(ctx, name)?;
-            }
-        }
-        crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop)
-    };
+    let converge = || crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop);
 
-    // The containers' DNS must follow a change of the network's outbound list.
+    let mut members = tenant_with_new_exit.map(AttachmentFilter::Tenant);
     if let [(_, old_spec)] = before.as_slice()
         && let [(name, new_spec)] = after.as_slice()
-        && old_spec.outbound != new_spec.outbound
     {
-        return bypass_guard::apply_network_acl_and_dns_block(ctx, name, new_spec, converge);
+        let may_have_other_guards = old_spec == new_spec
+            || old_spec.default_access_lists() != new_spec.default_access_lists()
+            || old_spec.uses_exit() != new_spec.uses_exit();
+        if may_have_other_guards {
+            members.get_or_insert(AttachmentFilter::Network(name));
+        }
+        if old_spec.outbound != new_spec.outbound {
+            // Any address in the network's subnets may be a client of the default list.
+            bypass_guard::preallow_resolved_ips_of_acl_domains(
+                ctx,
+                new_spec.tenant.as_ref(),
+                new_spec.subnets.clone(),
+                new_spec.outbound.as_ref(),
+            );
+        }
     }
-    converge()
+
+    match members {
+        Some(members) => container_guard::sync_members_before_router(ctx, members, converge),
+        None => converge(),
+    }
 }
 
 fn to_named_specs(records: &[NamedNetworkRecord]) -> Vec<(NetworkName, NetworkSpec)> {
@@ -440,12 +447,8 @@ fn converge_or_roll_back(
 
     // The same steps apply the change, and with the records swapped, undo it.
     let apply = |ctx: &Context, from: &[NamedNetworkRecord], to: &[NamedNetworkRecord]| {
-        converge_network_change(ctx, from, to)?;
-        update_members(ctx)?;
-        match change.tenant_with_new_exit() {
-            Some(tenant) => bypass_guard::sync_dns_block_after_exit_change(ctx, tenant),
-            None => Ok(()),
-        }
+        converge_network_change(ctx, from, to, change.tenant_with_new_exit())?;
+        update_members(ctx)
     };
     let check_and_apply = || {
         fault_injection::inject_if_due("the record")?;

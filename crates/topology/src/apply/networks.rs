@@ -19,6 +19,7 @@ use netpipe_attach::network_change::{
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_reconcile::{ObjectId, ObjectKind};
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::topology::{AttachmentItem, NetworkItem};
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Target, join_with_commas};
@@ -384,9 +385,16 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
         )
         .map_err(|error| error.with_prefix(&format!("cannot change network `{name}`"))),
         NetworkTask::Repair(name, repairs) => {
-            container_guard::sync_container_filters_of_network(ctx, name)?;
-            repairs.repair_objects_of_kind(ctx, ObjectKind::Nat)?;
-            repairs.repair_objects_of_kind(ctx, ObjectKind::Router)?;
+            // A killed change of any network of the tenant may be why its router has drifted.
+            let tenant = ctx.registry()?.network(name)?.and_then(|spec| spec.tenant);
+            let members = match &tenant {
+                Some(tenant) if !repairs.is_empty() => AttachmentFilter::Tenant(tenant),
+                _ => AttachmentFilter::Network(name),
+            };
+            container_guard::sync_members_before_router(ctx, members, || {
+                repairs.repair_objects_of_kind(ctx, ObjectKind::Nat)?;
+                repairs.repair_objects_of_kind(ctx, ObjectKind::Router)
+            })?;
             sync_local_attachments_to_network(ctx, name)
         }
     }
