@@ -104,13 +104,15 @@ fn a_repeat_finishes_a_killed_change_inside_the_containers() {
     let count_tables =
         || containers.each_ref().map(|inside| inside.sh("nft list tables").lines().count());
 
-    for (add, remove, tables) in
-        [("--exit eth1", "--no-exit", [2, 2]), ("--out none", "--no-out", [2, 0])]
-    {
+    for (command, add, remove, tables) in [
+        ("network add shop", "--exit eth1", "--no-exit", [2, 2]),
+        ("tenant set acme", "--exit eth1", "--no-exit", [2, 2]),
+        ("network add shop", "--out none", "--no-out", [2, 0]),
+    ] {
         for step in 1.. {
             let mut was_killed = false;
             for (options, expected) in [(add, tables), (remove, [0, 0])] {
-                let line = format!("network add shop {options}");
+                let line = format!("{command} {options}");
                 let run = host.command(&line).inject_fault(&format!("kill:{step}")).run();
                 if run.code().is_none() {
                     was_killed = true;

@@ -167,10 +167,13 @@ pub fn sync_members_before_router(
 ) -> Result<()> {
     let records = ctx.registry()?.find_attachments(&[members])?;
     let mut last_cookie = None;
+    let mut first_error = None;
     for record in &records {
         sync_container_filter_or_warn(ctx, record);
-        if record.tenant.is_some() {
-            bypass_guard::sync_docker_dns_block_and_resolv_conf(ctx, record)?;
+        if record.tenant.is_some() && !record.detaching {
+            // One container must not keep a rollback from the others, or from the router.
+            let result = bypass_guard::sync_docker_dns_block_and_resolv_conf(ctx, record);
+            first_error = first_error.or(result.err());
             last_cookie = Some(record.netns_cookie);
         }
     }
@@ -181,7 +184,7 @@ pub fn sync_members_before_router(
     if let Some(cookie) = last_cookie {
         agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
     }
-    Ok(())
+    first_error.map_or(Ok(()), Err)
 }
 
 /// Updates those tables in a tenant's containers that depend on the host's subnets.

@@ -49,12 +49,13 @@ impl<'a> RecordChange<'a> {
         is_update || records.any(|(_, record)| record.spec.is_managed())
     }
 
-    /// Returns the tenant if this change gives it another exit.
+    /// Returns the tenant if this change gives it another exit, or may repeat a killed one that did.
     fn tenant_with_new_exit(&self) -> Option<&'a TenantName> {
         let (_, new) = self.new.first()?;
         let mut earlier_records = self.old.iter().chain(self.siblings);
         let changes_exit = earlier_records.any(|(_, old)| old.spec.exit != new.spec.exit);
-        if changes_exit { new.spec.tenant.as_ref() } else { None }
+        let is_repeat = self.old.iter().any(|(_, old)| old.spec == new.spec);
+        if changes_exit || is_repeat { new.spec.tenant.as_ref() } else { None }
     }
 }
 
