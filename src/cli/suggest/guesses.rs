@@ -74,7 +74,9 @@ pub(super) fn all_guesses() -> impl Iterator<Item = &'static Guess> {
 pub(super) const TOP_LEVEL: &[&str] = &[""];
 
 const ATTACH_TIP: &str = "write `netpipe attach {CONTAINER} {LINK} {ADDRESS}`";
-const DETACH_TIP: &str = "to disconnect a container: `netpipe detach {CONTAINER}`";
+pub(super) const DETACH_TIP: &str = "to disconnect a container: `netpipe detach {CONTAINER}`";
+pub(super) const VETH_TIP: &str = "for a veth pair between two containers: \
+    `netpipe attach {CONTAINER} veth:{OTHER} {ADDRESS} --peer-address {PEER}`";
 const CHANGE_ATTACHMENT_TIP: &str = "repeat the whole attach command with the new value: \
     `netpipe attach {CONTAINER} {LINK} {ADDRESS} --exact`";
 pub(super) const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command omits; \
@@ -205,8 +207,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         commands: TOP_LEVEL,
         words: "link pair patch veth wire cable",
         placeholders: &["CONTAINER", "OTHER", "ADDRESS", "PEER"],
-        tips: &["for a veth pair between two containers: \
-            `netpipe attach {CONTAINER} veth:{OTHER} {ADDRESS} --peer-address {PEER}`"],
+        tips: &[VETH_TIP],
     },
     Guess {
         commands: TOP_LEVEL,

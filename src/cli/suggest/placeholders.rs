@@ -15,6 +15,9 @@ const OPTIONS: &str = "OPTIONS";
 const COMMAND_WORDS: [&str; 10] =
     ["add", "del", "get", "link", "list", "ls", "rm", "route", "set", "show"];
 
+/// iproute2 puts these before a value, as in `dev eth1`. Neither word names a container.
+const IPROUTE_KEYWORDS: [&str; 4] = ["dev", "master", "type", "via"];
+
 const BRIDGE_PREFIXES: [&str; 3] = ["br", "ovs", "ovsbr"];
 const NIC_PREFIXES: [&str; 4] = ["eth", "eno", "enp", "ens"];
 
@@ -84,7 +87,8 @@ impl PlaceholderValues {
         operands: &[&str],
         options: &[&str],
     ) -> Option<Self> {
-        if operands.first().is_some_and(|word| COMMAND_WORDS.contains(word)) {
+        let has_keyword = operands.iter().rev().skip(1).any(|word| IPROUTE_KEYWORDS.contains(word));
+        if has_keyword || operands.first().is_some_and(|word| COMMAND_WORDS.contains(word)) {
             return None;
         }
 

@@ -1,7 +1,8 @@
 //! The guesses that come from the words of iproute2, brctl, ovs-vsctl, Docker and Compose.
 
 use super::guesses::{
-    ADD_ADDRESS_TIPS, DEL_ADDRESS_TIPS, Guess, RATE_TIP, SHOW_SETTINGS_TIP, TOP_LEVEL,
+    ADD_ADDRESS_TIPS, DEL_ADDRESS_TIPS, DETACH_TIP, Guess, RATE_TIP, SHOW_SETTINGS_TIP, TOP_LEVEL,
+    VETH_TIP,
 };
 
 const TOP_LEVEL_OR_IP: &[&str] = &["", "ip"];
@@ -99,6 +100,18 @@ pub(super) const TOOL_GUESSES: &[Guess] = &[
         words: "link l",
         placeholders: &["CONTAINER"],
         tips: LINK_LIST_TIPS,
+    },
+    Guess {
+        commands: TOP_LEVEL_OR_IP,
+        words: "link,add",
+        placeholders: &[],
+        tips: &["for a bridge: `netpipe bridge add BRIDGE`; likewise `tunnel`", VETH_TIP],
+    },
+    Guess {
+        commands: TOP_LEVEL_OR_IP,
+        words: "link,del link,delete",
+        placeholders: &[],
+        tips: &["for a bridge: `netpipe bridge del BRIDGE`; likewise `tunnel`", DETACH_TIP],
     },
     Guess {
         commands: TOP_LEVEL_OR_IP,

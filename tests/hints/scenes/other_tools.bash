@@ -32,6 +32,10 @@ try netpipe link set
 follow 'netpipe exec' CONTAINER=netns:web IFNAME=eth1 'SETTING=promisc on'; has web PROMISC
 try netpipe addr add netns:web 10.0.0.9/24
 follow 'netpipe attach' LINK=br0 IFNAME=eth1; has web 10.0.0.9/24
+try netpipe link add br5 type bridge
+follow 'netpipe bridge add' BRIDGE=br5; has host br5
+try netpipe link del br5
+follow 'netpipe bridge del' BRIDGE=br5; lacks host br5
 try netpipe ip route netns:web
 follow 'netpipe route'; prints 10.0.0.0/24
 try netpipe ip netns
