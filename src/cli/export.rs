@@ -13,8 +13,8 @@ use netpipe_topology::export;
 /// Export the networks, bridges, tunnels and attachments of this host as a topology file
 ///
 /// The file contains everything that netpipe created. Applying the file to this host changes
-/// nothing. Applying it to an empty host creates the same objects with the same addresses. --json
-/// writes JSON, which `apply` also accepts.
+/// nothing, and needs its containers to be running. Applying it to an empty host creates the same
+/// objects with the same addresses. --json writes JSON, which `apply` also accepts.
 ///
 /// If the schema of topology files is installed, the first line is a comment that names it. Editors
 /// with yaml-language-server then complete and check the file's keys.
