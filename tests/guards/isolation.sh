@@ -178,9 +178,15 @@ ask_the_gateway_for_a_secret() {
     printf "\0\1\1\0\0\1\0\0\0\0\0\0\5rogue\6secret\7example\0\0\1\0\1" >"/dev/udp/$server/53"; done' bash 10.1.0.$GATEWAY fd01::$GATEWAY
 }
 
+# without_guard COMMAND…: the agent may restore the table in `rogue` at any moment, and then nothing leaves to test the router.
+without_guard() {
+  inside rogue nft delete table inet netpipe-access-guard 2>/dev/null || true
+  "$@"
+}
+
 lists_hold() {
-  ask_the_gateway_for_a_secret
-  send rogue "forbidden after $1" 10.1.0.$DB fd01::$DB 203.0.113.3 2001:db8::3 192.0.2.254 192.0.2.1 fd00::1 10.2.0.10
+  retry without_guard ask_the_gateway_for_a_secret
+  retry without_guard send rogue "forbidden after $1" 10.1.0.$DB fd01::$DB 203.0.113.3 2001:db8::3 192.0.2.254 192.0.2.1 fd00::1 10.2.0.10
   send db "forbidden after $1" 10.1.0.$ROGUE fd01::$ROGUE 10.1.0.$FREE fd01::$FREE
   # These take the same ways, so the forbidden datagrams would have arrived before them.
   delivers friend "allowed after $1" db 10.1.0.$DB fd01::$DB
