@@ -147,6 +147,21 @@ fn list_labels_are_enforced_before_the_first_instruction() {
     remove_all_containers(&site);
 }
 
+/// The table inside a container must tell its links from other interfaces as soon as Docker has moved them.
+#[test]
+fn layer_2_links_reach_their_tenant_from_the_first_instruction() {
+    let site = start_fixture();
+    let _world = shop(&site);
+    add_network(&site, "flat --tenant acme --layer2 --subnet 10.3.0.0/24 --out none");
+    add_network(&site, "wide --tenant acme --layer2 --subnet 10.4.0.0/24 --out none");
+    serve(&site, "db", "--network shop --ip 10.1.0.9", "");
+
+    first(&site, "--network flat", "yes 10.1.0.9 80; no 192.0.2.2 443").status(0);
+    let gateways = "ping -c 1 -W 20 10.3.0.1; ping -c 1 -W 20 10.4.0.1";
+    first(&site, "--network flat --network wide", gateways).status(0);
+    remove_all_containers(&site);
+}
+
 #[test]
 fn vlan_accepts_the_outbound_label_and_refuses_the_inbound_one() {
     if !needs("vlan_filtering") || !needs("nftables") {

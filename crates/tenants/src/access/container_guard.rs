@@ -52,8 +52,8 @@ impl GuardTableState {
             return Ok(false);
         };
 
-        let container = ContainerLinks { cookie: record.netns_cookie, present };
-        let links = container.describe(ctx, &known, None)?;
+        let container = ContainerLinks { ctx, cookie: record.netns_cookie, present };
+        let links = container.describe(&known, None)?;
         let Some(links) = links.filter(|links| !self.must_keep_label_only_filter_table(links))
         else {
             return Ok(false);
@@ -247,8 +247,8 @@ fn write_or_delete_container_filter(
     let mut netlink =
         netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())?;
     let container =
-        ContainerLinks { cookie: netns.cookie()?, present: &links::list(&mut netlink)? };
-    let Some(links) = container.describe(ctx, &known, removed)? else {
+        ContainerLinks { ctx, cookie: netns.cookie()?, present: &links::list(&mut netlink)? };
+    let Some(links) = container.describe(&known, removed)? else {
         return Ok(());
     };
 
@@ -267,6 +267,7 @@ fn write_or_delete_container_filter(
 }
 
 struct ContainerLinks<'a> {
+    ctx: &'a Context,
     cookie: u64,
     present: &'a [Link],
 }
@@ -276,7 +277,6 @@ impl ContainerLinks<'_> {
     /// `None` if the record of a network is lost.
     fn describe(
         &self,
-        ctx: &Context,
         known: &[KnownAttachment<'_>],
         removed: Option<&AttachmentRecord>,
     ) -> Result<Option<Vec<GuardedLink>>> {
@@ -293,8 +293,8 @@ impl ContainerLinks<'_> {
         }
 
         let excluded = Vec::from_iter(known.iter().map(|known| known.record).chain(removed));
-        for record in self.find_other_attachments_in_netns(ctx, &excluded)? {
-            let Some(link) = read_filter_settings_of_attachment(ctx, &record, None)? else {
+        for record in self.find_other_attachments_in_netns(&excluded)? {
+            let Some(link) = read_filter_settings_of_attachment(self.ctx, &record, None)? else {
                 return Ok(None);
             };
             let index = self.find_attachment_ifindex(&record);
@@ -309,18 +309,31 @@ impl ContainerLinks<'_> {
     fn find_attachment_ifindex(&self, record: &AttachmentRecord) -> Option<u32> {
         let mark = Some(record.owner_mark());
         let mut link = self.present.iter().find(|link| link.alias == mark);
-        if link.is_none() && !record.awaits_engine_move() {
-            let same_mac = self.present.iter().filter(|link| link.mac == Some(record.mac));
-            link = same_mac.max_by_key(|link| link.alias.is_some());
+        if link.is_none() {
+            let mut same_mac = self.present.iter().filter(|link| link.mac == Some(record.mac));
+            link = if record.awaits_engine_move() {
+                same_mac.find(|link| self.is_peer_of_host_end(link, record))
+            } else {
+                same_mac.max_by_key(|link| link.alias.is_some())
+            };
         }
         Some(link?.index)
+    }
+
+    /// A bridge's veth pair has its owner mark only on the host's end.
+    fn is_peer_of_host_end(&self, link: &Link, record: &AttachmentRecord) -> bool {
+        let Some(name) = &record.host_ifname else {
+            return false;
+        };
+        let host_end =
+            self.ctx.open_host_netlink().and_then(|mut host| links::find(&mut host, name));
+        matches!(host_end, Ok(Some(end)) if link.peer == Some(end.index) && end.peer == Some(link.index))
     }
 
     /// Returns the namespace's attachments but `excluded`, also those whose link is missing. They
     /// may belong to other targets that share the namespace.
     fn find_other_attachments_in_netns(
         &self,
-        ctx: &Context,
         excluded: &[&AttachmentRecord],
     ) -> Result<Vec<AttachmentRecord>> {
         let described = Vec::from_iter(
@@ -331,8 +344,8 @@ impl ContainerLinks<'_> {
         let mut filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
 
         // A container with a single link is spared the search through all of the host's records.
-        let registry = ctx.registry()?;
-        let boot_id = ctx.boot_id()?;
+        let registry = self.ctx.registry()?;
+        let boot_id = self.ctx.boot_id()?;
         let mut records = match excluded.first() {
             Some(record) if filters.is_empty() => {
                 registry.attachments_of_target(&record.owner.target)?
