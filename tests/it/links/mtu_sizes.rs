@@ -135,6 +135,8 @@ impl Scene {
                 restart_container(&site.host, name);
             }
             site.host.sh(&format!("ip link del wan && ip link set up0 mtu {second_card}"));
+            // A bridge without a MAC of its own may get another with the new tunnel.
+            site.host.sh("ip neighbour flush dev br0");
             wan.router_sh(&format!("ip link set to{number} mtu {second_card}"));
         }
         for site in &wan.hosts {
