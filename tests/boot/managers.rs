@@ -63,9 +63,9 @@ fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing,
         .status(3)
         .stderr_has("the host would be off the LAN");
     if manager == NetworkConfigTool::NetworkManager {
-        // NetworkManager deletes the bridge, and the agent recreates it.
+        // NetworkManager deletes the bridge, which is its own by now.
         machine.sh("nmcli networking off");
-        machine.until("ip link show master br0 | grep eth0");
+        machine.until("(netpipe check || true) | grep 'it waits for .br0., which is missing'");
         machine.sh("nmcli networking on");
         is_on_the_lan(&machine);
     }
