@@ -94,6 +94,7 @@ case ${1-} in
   state) state ;;
   check)
     netpipe check
+    grep -x 0 /proc/sys/net/ipv6/conf/br0/disable_ipv6
     ip route show 10.4.0.0/24 | grep 'via 192.0.2.1 '
     ping -q -c 1 -W 1 10.4.0.1
     ;;

@@ -36,7 +36,9 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
             format!("route `{route}` is missing")
         }
         Step::SetStp { name, .. } => format!("`{name}` has STP off"),
-        Step::SetAlias { name, .. } => format!("`{name}` has lost its netpipe alias"),
+        Step::SetAlias { name, .. } | Step::AdoptBridge { name, .. } => {
+            format!("`{name}` has lost its netpipe alias")
+        }
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
             format!("bridge `{bridge}` has VLAN filtering off")
         }

@@ -299,6 +299,7 @@ impl<'a> Executor<'a> {
             Step::Policy(step) => self.apply_policy_routing_step(step),
             Step::AddBridge { .. }
             | Step::SetAlias { .. }
+            | Step::AdoptBridge { .. }
             | Step::SetUp { .. }
             | Step::SetMtu { .. }
             | Step::SetStp { .. }

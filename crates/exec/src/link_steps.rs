@@ -39,6 +39,7 @@ impl Executor<'_> {
             Step::SetAlias { side, name, alias, .. } => {
                 link::set_alias(self.netlink_for_side(*side)?, name, alias)
             }
+            Step::AdoptBridge { name, mark } => link::set_alias(self.host, name, mark),
             Step::SetUp { side: NetnsSide::Target, name } => {
                 // Retry while the MAC is in use: a dead namespace's macvlan keeps it until the
                 // kernel deletes that link.
@@ -330,7 +331,9 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
             format!("cannot create `{}` and its peer `{}`", pair.host_ifname, pair.ifname)
         }
         Step::SetUp { name, .. } => format!("cannot bring `{name}` up"),
-        Step::SetAlias { name, .. } => format!("cannot mark `{name}`"),
+        Step::SetAlias { name, .. } | Step::AdoptBridge { name, .. } => {
+            format!("cannot mark `{name}`")
+        }
         Step::SetMtu { name, mtu, .. } => format!("cannot set the MTU of `{name}` to {mtu}"),
         Step::Rename { name, before } => format!("cannot rename `{before}` to `{name}`"),
         Step::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),

@@ -53,6 +53,24 @@ fn a_bridge_that_the_network_manager_created_first_is_accepted() {
     assert!(host.get_container("other").eventually_reaches("192.168.7.2"));
 }
 
+/// systemd-networkd waits for the link-local address, and the boot waits for networkd.
+#[test]
+fn a_network_managers_bridge_keeps_ipv6_while_it_waits_for_its_lease() {
+    let host = bridged("true");
+    host.netpipe(ADD).status(0);
+    reboot(&host);
+    host.sh("ip link add br0 up type bridge && ip link set eth0 master br0 up");
+    let settings = || {
+        host.sh("cd /proc/sys/net; grep . ipv4/conf/br0/rp_filter ipv6/conf/br0/accept_ra ipv6/conf/br0/addr_gen_mode")
+    };
+    let before = settings();
+
+    host.netpipe("check --host --repair").status(0).stdout_has("has lost its netpipe alias");
+    assert_eq!(settings(), before);
+    host.sh("ip -6 address show br0 | grep fe80::");
+    host.netpipe("check").status(0);
+}
+
 #[test]
 fn a_leased_address_gets_a_warning_and_its_renewal_reaches_the_bridge() {
     let host = bridged(&format!("ip address add {LEASE} valid_lft 500 preferred_lft 500"));

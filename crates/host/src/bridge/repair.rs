@@ -501,11 +501,7 @@ fn plan_owner_mark_for_unmarked_bridge(
     }
 
     link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
-    Ok(Some(Step::build_owner_alias_step(
-        NetnsSide::Host,
-        name,
-        PERMANENT_BRIDGE_OWNER_MARK.into(),
-    )))
+    Ok(Some(Step::AdoptBridge { name: name.clone(), mark: PERMANENT_BRIDGE_OWNER_MARK.into() }))
 }
 
 /// Plans turning STP back on if the record has it. A repair never turns STP off.

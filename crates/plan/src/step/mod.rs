@@ -222,6 +222,12 @@ pub enum Step {
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
+    /// Marks a bridge that the host's network manager has created. Unlike `SetAlias`, this does not
+    /// close a bridge without addresses: the manager may be waiting for a carrier or a lease.
+    AdoptBridge {
+        name: IfName,
+        mark: String,
+    },
     /// Changes a macvlan, ipvlan or VLAN link, or the host's link and routes for reaching the
     /// containers on such links.
     Nic(NicSubinterfaceStep),
@@ -308,6 +314,9 @@ impl Step {
                 Self::SecurePort { port: before?, before: Some(port) }
             }
             Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
+            Self::AdoptBridge { name, mark } => {
+                Self::SetAlias { side: NetnsSide::Host, name, alias: String::new(), before: mark }
+            }
             Self::SetSnooping { name, on } => Self::SetSnooping { name, on: !on },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag { name, flag, on: !on },

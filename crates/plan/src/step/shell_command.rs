@@ -52,6 +52,9 @@ impl Step {
                 enter,
                 &command!("ip link set", name, "alias").quoted(alias),
             ),
+            Self::AdoptBridge { name, mark } => {
+                command!("ip link set", name, "alias").quoted(mark).to_string()
+            }
             Self::SetUp { side, name } => {
                 format_command_on_host_or_target(*side, enter, &command!("ip link set", name, "up"))
             }
