@@ -3,8 +3,8 @@
 
 use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
-const TABLES: &str = "access dns dns-guard docker-dns exit fabric host host-gateway ingress nat neighbours no-fallback \
-    port-end0 resolver router services";
+const TABLES: &str = "access access-guard dns dns-guard docker-dns exit fabric host host-gateway ingress nat neighbours \
+    no-fallback port-end0 resolver router services";
 
 #[test]
 fn every_table_can_be_saved_and_loaded() {

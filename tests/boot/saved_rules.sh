@@ -27,6 +27,9 @@ for netns in /proc/1/ns/net $(docker inspect -f '/proc/{{.State.Pid}}/ns/net' cl
   # Docker's own tables need iptables-restore.
   nsenter --net="$netns" nft list ruleset | sed -n '/^table .* netpipe-/,/^}/p' >/run/saved
   # As at a boot, there are no links. Only older kernels need the secured port.
-  unshare --net sh -ec 'ip link add end0 type veth; nft -f /run/saved'
+  # A container has its link before it starts.
+  unshare --net sh -ec 'ip link add end0 type veth
+    if grep -q netpipe-access-guard /run/saved; then ip link add eth0 type veth; fi
+    nft -f /run/saved'
   sed -n 's/^table \(.*\) {.*/\1/p' /run/saved
 done
