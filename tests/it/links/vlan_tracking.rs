@@ -185,6 +185,7 @@ fn assert_gateway_is_tracked(host: &Host, client: &Container) {
 
     client.sh("set -e; ip route add default via 10.0.0.254; ping -n -c 1 -w 30 192.0.1.1; ping -n -c 1 -w 30 -s 3000 192.0.1.1");
     await_large_pings(client, 2);
+    host.sh("ip link del gateway");
     host.netpipe("vlan del br0 br0 10").status(0);
 }
 
