@@ -116,6 +116,12 @@ pub fn find_link_gaining_address(step: &Step) -> Option<&IfName> {
 
 /// Returns the name of the host link that may need another state after `step`.
 pub fn find_host_link_affected_by_step(step: &Step) -> Option<&str> {
+    // A NIC's link-local address looks like the bridge's own, but shows that the host uses the bridge.
+    if let Step::Lan(HostIpConfigStep::AddAddress { address, .. }) = step
+        && address.is_ipv6_link_local()
+    {
+        return None;
+    }
     if let Some(name) = find_link_gaining_address(step) {
         return Some(name.as_str());
     }
