@@ -11,6 +11,9 @@ git --git-dir "$NETPIPE_TEST_GIT" archive cace0272 docs examples scripts tests/p
 # README's output and picture are no stable interface.
 sed -i '/^retry .*_readmes_/d' "$old_root/tests/pages/site.sh"
 
+# The changelog's step for a `docker network create` with the name of a netpipe network: drop the command.
+drop_network_create() { sed -i "/'h1# docker network create'/s/'2s.*/1,2d/" "$old_root/tests/pages/site.sh"; }
+
 # list_links HOST: a link that was replaced has another index.
 list_links() {
   on "$1" ip -j link | jq -c 'map([.ifindex, .ifname, .master])'
@@ -32,7 +35,10 @@ all_are_well() {
   for name in h1 h2 h3; do retry on "$name" sh -ec 'netpipe check; netpipe status' >/dev/null; done
 }
 
-the_guide_works_with_todays_program() { exec "$old_root/tests/pages/site.sh"; }
+the_guide_works_with_todays_program() {
+  drop_network_create
+  exec "$old_root/tests/pages/site.sh"
+}
 
 an_upgrade_loses_no_packet() {
   local name
