@@ -32,6 +32,7 @@ reaches_the_lan() { on h1 docker exec "$1-web-1" ping -c 1 -W 2 192.0.2.9 >/dev/
 
 say "Three hosts with Docker and Compose"
 ip address add 192.0.2.9/24 dev switch
+ip route replace 192.0.2.0/24 dev switch # In the tests, this namespace has another interface in that subnet.
 for name in "${hosts[@]}"; do
   host "$name" "192.0.2.${name#h}/24" 192.0.2.9
   import_server "$name" nginx 80
