@@ -158,17 +158,18 @@ fn require_transport_works_between_hosts(
     }
 
     print(&format!("probing {} between all hosts", target.transport));
-    let mut controllers = Controllers::connect(ctx, membership, &hosts)?;
-    let (running, absent) =
-        (hosts.0.into_iter()).partition(|(name, _)| controllers.channels.contains_key(name));
+    let answering =
+        Vec::from_iter(Controllers::connect(ctx, membership, &hosts)?.channels.into_keys());
+    let (running, absent) = (hosts.0.into_iter()).partition(|(name, _)| answering.contains(name));
     let running_hosts = FabricHosts(running);
     let absent_hosts = FabricHosts(absent);
-    // A controller closes a connection whose first request is late, and the next check may wait.
-    let records: BTreeMap<_, FabricRecord> = controllers.ask(&ControlRequest::GetFabricRecord)?;
     require_unresponsive_hosts_are_down(ctx, membership, admin, &absent_hosts)?;
 
     // The store may be from a backup that is older than a switch. The hosts then still have the
     // transport, which leaves no room for a trial, so only the others' kernels are checked.
+    // The wait for absent hosts outlasts an idle connection, so these are new ones.
+    let mut controllers = Controllers::connect(ctx, membership, &running_hosts)?;
+    let records: BTreeMap<_, FabricRecord> = controllers.ask(&ControlRequest::GetFabricRecord)?;
     let has_switched = |record: &FabricRecord| {
         record.transport == target.transport && record.transport_chosen > target.transport_chosen
     };
