@@ -137,3 +137,13 @@ async fn data_directory_of_cace0272_opens() {
 async fn snapshot_of_cace0272_is_restored() {
     snapshot_is_restored("cace0272").await;
 }
+
+#[tokio::test]
+async fn data_directory_of_a314548d_opens() {
+    data_opens("a314548d").await;
+}
+
+#[tokio::test]
+async fn snapshot_of_a314548d_is_restored() {
+    snapshot_is_restored("a314548d").await;
+}

@@ -30,9 +30,12 @@ fn without_kernel(value: &mut Value) {
 }
 
 /// Leaves out the comment that names the schema, which this machine may have installed.
-fn export(host: &Host) -> String {
-    let file = host.netpipe("export").status(0).out;
+fn without_comment(file: &str) -> String {
     file.split_inclusive('\n').skip_while(|line| line.starts_with('#')).collect()
+}
+
+fn export(host: &Host) -> String {
+    without_comment(&host.netpipe("export").status(0).out)
 }
 
 fn folder(commit: &str) -> PathBuf {
@@ -81,7 +84,7 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         }
         assert_eq!(now, then, "{command}");
     }
-    assert_eq!(export(&host), said("export.yaml"));
+    assert_eq!(export(&host), without_comment(&said("export.yaml")));
     host.netpipe(["kv", "get", "--prefix", "", "-w", "json"]).status(0).stdout(&said("kv.json"));
 }
 
@@ -113,6 +116,9 @@ fn state_of_release_0012020a_and_later_is_read_completely() {
     assert_whole("0ed9fc3d", &bridges, &lists);
     assert_whole("0a6f5ee0", &bridges, &lists);
     assert_whole("cace0272", &bridges, &lists);
+
+    let bridges = ["br0 --address 10.0.0.1/24 --mtu 1450", "br-port", "br9"];
+    assert_whole("a314548d", &bridges, &lists);
 }
 
 #[test]
@@ -123,6 +129,13 @@ fn trunks_and_a_gre_mesh_of_0a6f5ee0_are_restored() {
 #[test]
 fn trunks_and_a_gre_mesh_of_cace0272_are_restored() {
     assert_vlans_are_restored("cace0272");
+}
+
+#[test]
+fn trunks_a_gre_mesh_and_a_tenants_vlan_of_a314548d_are_restored() {
+    if needs("nftables") {
+        assert_vlans_are_restored("a314548d");
+    }
 }
 
 fn assert_vlans_are_restored(commit: &str) {
@@ -139,10 +152,11 @@ fn assert_vlans_are_restored(commit: &str) {
     host.netpipe(["kv", "get", "--prefix", "", "-w", "json"]).status(0).stdout(&said("kv.json"));
 
     host.add_container("web");
+    host.add_container("shop");
     host.sh("ip link add eth0 up type veth peer name far0; ip link set far0 up; \
         ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1");
     host.netpipe("check --repair").status(0);
-    assert_eq!(export(&host), said("export.yaml"));
+    assert_eq!(export(&host), without_comment(&said("export.yaml")));
 }
 
 #[test]

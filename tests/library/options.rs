@@ -23,7 +23,7 @@ fn every_released_option_is_still_accepted() {
     let kv = command.find_subcommand("kv").unwrap();
     options(kv.find_subcommand("service").unwrap(), "service", &mut now);
 
-    let released = include_str!("../released/cace0272/options.txt");
+    let released = include_str!("../released/a314548d/options.txt");
     let released = released.lines().skip(1);
     let gone: Vec<_> = released.filter(|line| !now.contains(*line)).collect();
     assert!(gone.is_empty(), "{gone:#?}");
