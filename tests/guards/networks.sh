@@ -117,6 +117,8 @@ plain_networks_outlast_an_upgrade_and_a_rollback() {
   PROGRAM=$NETPIPE_TEST_OLD_PROGRAM create_connected_host
   install_podman
   for name in acme emca idle; do here netpipe network add $name --bridge br-$name "${subnet[@]}"; done
+  eventually here ask_docker networks/acme
+  here docker network rm acme
   here docker network create -d netpipe -o network=acme --internal --ipam-driver netpipe --ipam-opt network=acme "${subnet[@]}" acme
   users=$(print_network_id acme)
   serve old --network acme
@@ -139,7 +141,6 @@ plain_networks_outlast_an_upgrade_and_a_rollback() {
   here podman restart pod
   shows '^new$' here podman exec pod wget -qO- "http://$(address_of new)/"
   has_no_way_out docker new
-  here docker network rm idle
   here netpipe network del idle
   is_well
 }

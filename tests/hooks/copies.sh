@@ -18,7 +18,7 @@ in_old_example() { here "$NETPIPE_TEST_COMPOSE" -f "$WORK/examples/compose/provi
 
 # The commands are those of each example's README.
 old_examples_work() {
-  git --git-dir "$NETPIPE_TEST_GIT" archive cace0272 examples/compose/provider | tar -x
+  git --git-dir "$NETPIPE_TEST_GIT" archive a314548d examples/compose/provider | tar -x
   create_host
   in_old_example lamp up -d
   eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index

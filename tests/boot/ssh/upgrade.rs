@@ -152,10 +152,9 @@ fn upgrade_stops_at_an_unhealthy_host_then_finishes_without_packet_loss() {
         panic!("the page has other commands");
     };
     let unchanged = format!("unchanged: h2 already runs {VERSION}\n");
-    // A fabric of 0.6.0 is also asked to confirm its transport.
     h1.run(&format!("cd /; {unpack}; {upgrade}"))
         .status(0)
-        .stdout_has(&(unchanged + &upgraded("h3") + &upgraded("h1")));
+        .stdout(&(unchanged + &upgraded("h3") + &upgraded("h1")));
     h1.sh(HEALTHY);
     let versions = "netpipe host list --json | jq -r 'map(.version) | unique[]'";
     assert_eq!(h1.sh(versions), VERSION);

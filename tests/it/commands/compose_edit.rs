@@ -396,10 +396,6 @@ fn either_release_edits_and_removes_what_the_other_has_brought_up() {
     let edited = FIRST.replace("10.0.0.", "10.9.0.").replace("--vni=7", "--vni=8");
     let assert_down_leaves_nothing = |program: &str, project: &str| {
         run(program, &format!("compose --project-name={project} down net"));
-        if program == old {
-            // The changelog's step after a rollback.
-            host.sh("nft list tables | sed -n '/netpipe-tunnels-/s/^/delete /p' | nft -f -");
-        }
         empty.assert_same(&host.snapshot());
     };
 

@@ -148,7 +148,7 @@ fn start_old_agent(site: &mut DriverFixture) {
     site.agent.wait_for_line("connected: ");
 }
 
-/// Before Docker 28, a network without options has the same bridge and records as in 0.6.0.
+/// Before Docker 28, a network without options has a bridge, which only a table of the host isolates.
 #[test]
 fn upgrade_isolates_a_networks_bridge_while_its_containers_run() {
     let mut site = start_fixture_with_docker(Some(require_env_var("NETPIPE_TEST_DOCKER20")));

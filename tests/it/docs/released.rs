@@ -1,4 +1,4 @@
-//! The manual of release 0.6.0 works with the current program.
+//! The manual of release 0.7.0 works with the current program.
 //!
 //! Sentences may change, so its examples assert only the stable interface: whether a command fails,
 //! the first word of each result line, and the columns of tables.
@@ -12,12 +12,11 @@ use crate::compose_hooks::ScenarioPrograms;
 use crate::docker::compose::project::COMPOSE_2_ENV_VAR;
 use crate::support::needs;
 
-const COMMIT: &str = "cace0272";
+const COMMIT: &str = "a314548d";
 const GIT_ENV_VAR: &str = "NETPIPE_TEST_GIT";
 
 /// Examples whose result has changed, with an upgrade step in the changelog, and today's result.
-const CHANGED_EXAMPLES: &[(&str, &str)] =
-    &[("netpipe attach -i np0 --mtu 1400 web net:lab 10.1.0.20/24", "updated: web")];
+const CHANGED_EXAMPLES: &[(&str, &str)] = &[];
 
 fn git(arguments: &[&str]) -> String {
     let mut git = Command::new("git");
@@ -74,11 +73,7 @@ fn replay_feature(feature: &str) {
     blocks.retain(|(name, _)| name == feature);
     assert!(!blocks.is_empty(), "no block needs {feature}");
     for (_, block) in blocks {
-        let reader = ExampleRunner::with_interface();
-        if feature == "ovs" {
-            reader.host.start_ovs();
-        }
-        replay(&reader, &block);
+        replay(&ExampleRunner::with_interface(), &block);
     }
 }
 
@@ -103,7 +98,7 @@ macro_rules! features {
     };
 }
 
-features! { bridge, gre, iptables, macvlan, netem, ovs, veth, vlan_filtering, vxlan }
+features! { bridge, gre, iptables, vxlan }
 
 /// Runs a function of tests/hooks/old_site.sh.
 fn run_site(function: &str, downloads: &'static [&'static str]) {
@@ -119,19 +114,13 @@ fn run_site(function: &str, downloads: &'static [&'static str]) {
 
 #[test]
 fn the_site_is_built_by_its_old_guide() {
-    run_site("the_guide_works_with_todays_program", &[GIT_ENV_VAR]);
+    if needs("nftables") {
+        run_site("the_guide_works_with_todays_program", &[GIT_ENV_VAR]);
+    }
 }
 
 #[test]
 fn the_site_is_upgraded_without_losing_a_packet() {
     let downloads = &[GIT_ENV_VAR, "NETPIPE_TEST_OLD_PROGRAM"];
     run_site("an_upgrade_loses_no_packet", downloads);
-}
-
-#[test]
-fn the_site_moves_to_the_fabric_by_the_changelogs_steps() {
-    if needs("nftables") {
-        let downloads = &[GIT_ENV_VAR, "NETPIPE_TEST_OLD_PROGRAM"];
-        run_site("the_changelog_moves_it_to_the_fabric", downloads);
-    }
 }

@@ -170,7 +170,7 @@ fn a_switch_to_a_transport_that_a_kernel_lacks_changes_nothing() {
     assert_eq!([1, 2].map(|number| read_membership(&scene, number)), before);
 }
 
-/// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of 0.6.0. Without it, the hosts start with today's.
+/// NETPIPE_TEST_OLD_PROGRAM names the last release's `netpipe`. Without it, the hosts start with today's.
 #[test]
 fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
     if !needs("wireguard") || !needs("nftables") {
@@ -179,14 +179,10 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
     let scene = FabricFixture::new(3);
     let _etcd = start_etcd(&scene);
     let store = format!("--kv http://{STORE}:2379");
-    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM").ok();
-    let token = if let Some(old) = &old {
-        (1..=3).for_each(|number| scene.set_netpipe_binary(number, old));
-        let created = scene.run_until_ok(1, &format!("fabric init --json {store}"));
-        created.json()["token"].as_str().unwrap().to_owned()
-    } else {
-        scene.init_fabric(&store)
-    };
+    if let Ok(old) = std::env::var("NETPIPE_TEST_OLD_PROGRAM") {
+        (1..=3).for_each(|number| scene.set_netpipe_binary(number, &old));
+    }
+    let token = scene.init_fabric(&store);
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join_fabric(number, &token));
 
@@ -206,9 +202,6 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
         scene.stop_agent(number, Signal::SIGTERM);
         scene.await_no_process(number);
         scene.start_agent(number);
-    }
-    if old.is_some() {
-        await_status_failure(&scene, 1);
     }
 
     let switched = scene.run_until_store_responds(1, "fabric init --transport wireguard");

@@ -306,13 +306,9 @@ fn upgrade_rewrites_no_nft_table_and_a_repair_writes_identical_ones() {
         upgrade(&scene, number);
         scene.run_until_ok(number, "check --repair");
     }
-    // Since the last release, NAT, routers and the fabric have new rules. Each start of the agent begins a generation of allowed connections.
+    // Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
-        let is_changed = |it: &&str| {
-            ["nat", "router", "fabric", "access"]
-                .iter()
-                .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
-        };
+        let is_changed = |it: &&str| it.starts_with("inet netpipe-access ");
         let tables = all.iter().flat_map(|it| it.split("\ntable "));
         String::from_iter(tables.filter(|it| !is_changed(it)))
     };
