@@ -8,9 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{
-    AttachmentId, MAX_NETWORK_VERSION, RECORD_VERSION, VERSION_WITH_PORT_SECURITY, decode, encode,
-};
+use crate::record::{AttachmentId, MAX_NETWORK_VERSION, RECORD_VERSION, decode, encode};
 use crate::{Registry, host_records, keys};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_spec::IfName;
@@ -40,10 +38,8 @@ pub struct AgentRecord {
     /// record. A process sets the flag if it wants this host name but runs in another boot.
     #[serde(rename = "asked", skip_serializing_if = "std::ops::Not::not", default)]
     pub is_probed: bool,
-    /// Always true. Without it, 0.6.0 ignores what the agent has [applied](crate::applied_revision).
-    #[serde(rename = "confirms", skip_serializing_if = "std::ops::Not::not", default)]
-    reports_applied: bool,
-    /// The highest version of a network's record that the agent reads.
+    /// The highest version of a network's record that the agent reads. Without it, 0.7.0 refuses
+    /// `--rate` and the other options that need version 4.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     network_version: Option<u32>,
 }
@@ -51,12 +47,6 @@ pub struct AgentRecord {
 impl AgentRecord {
     pub fn new(since: u64, release: String) -> Self {
         Self { version: RECORD_VERSION, since, release, ..Self::default() }
-    }
-
-    /// An agent that does not say reads version 3. One without a release is later than this one.
-    pub(crate) fn can_agent_read_network_record_version(&self, version: u32) -> bool {
-        self.release.is_empty()
-            || version <= self.network_version.unwrap_or(VERSION_WITH_PORT_SECURITY)
     }
 
     /// Returns whether the agent is known to run in a boot other than `boot`.
@@ -74,7 +64,6 @@ impl AgentRecord {
 pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
-        reports_applied: true,
         network_version: Some(MAX_NETWORK_VERSION),
         ..AgentRecord::new(unix_now_secs(), env!("CARGO_PKG_VERSION").into())
     };

@@ -5,7 +5,7 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::escape_and_truncate;
 use netpipe_store::Kv;
 
-pub const OLDEST_SUPPORTED_RELEASE: &str = "0.6.0";
+pub const OLDEST_SUPPORTED_RELEASE: &str = "0.7.0";
 
 /// Returns the numbers by which releases are ordered. A suffix such as `-rc.1` does not count.
 pub fn parse_release_numbers(release: &str) -> Vec<u64> {
@@ -37,35 +37,16 @@ pub fn reject_outdated_agents(kv: &dyn Kv) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a host's agent could not read the network records of `version`, which `feature` needs.
-pub fn require_agents_support_record_version(
-    kv: &dyn Kv,
-    version: u32,
-    feature: &str,
-) -> Result<()> {
-    let agents = list_running_agents(kv)?;
-    let mut unable =
-        agents.iter().filter(|(_, agent)| !agent.can_agent_read_network_record_version(version));
-    match unable.next() {
-        Some((host, _)) => Err(Error::conflict(format!(
-            "host `{}` runs a release of netpipe without {feature}",
-            escape_and_truncate(host)
-        ))
-        .with_hint("upgrade it first, and restart its agent: netpipe fabric upgrade")),
-        None => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::is_release_outdated;
 
     #[test]
     fn releases_before_the_oldest_supported_one_are_outdated() {
-        for release in ["0.2.0", "0.5.99"] {
+        for release in ["0.2.0", "0.6.99"] {
             assert!(is_release_outdated(release), "{release}");
         }
-        for release in ["", "0.6.0", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
+        for release in ["", "0.7.0", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
             assert!(!is_release_outdated(release), "{release}");
         }
     }

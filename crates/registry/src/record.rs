@@ -33,17 +33,11 @@ pub const RECORD_VERSION: u32 = 1;
 const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 
 /// The record version of a network with port security.
-pub(crate) const VERSION_WITH_PORT_SECURITY: u32 = 3;
+const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
-/// The record version of a network whose tenant has a rate limit.
-pub const VERSION_WITH_RATE: u32 = 4;
-
-/// The record version of a tenant's VLAN or layer 2 network with an outbound list, which an earlier
-/// release would not apply to the DNS queries of machines without a record.
-pub const VERSION_WITH_SEGMENT_LIST: u32 = VERSION_WITH_RATE;
-
-/// The record version of a network with the customer's own router.
-pub const VERSION_WITH_OWN_ROUTER: u32 = VERSION_WITH_RATE;
+/// The record version of a network with a tenant's rate limit, with the customer's own router, or with
+/// an outbound list on layer 2.
+const VERSION_WITH_RATE: u32 = 4;
 
 /// The highest version of a network's record that this release reads.
 pub(crate) const MAX_NETWORK_VERSION: u32 = VERSION_WITH_RATE;
@@ -251,11 +245,7 @@ impl Serialize for NetworkRecord {
             record: &'r NetworkRecord,
         }
 
-        let version = self.version();
-        Serialize::serialize(
-            &Versioned { version, record: &self.with_vlan_carrier_in_legacy_format() },
-            out,
-        )
+        Serialize::serialize(&Versioned { version: self.version(), record: self }, out)
     }
 }
 
@@ -270,12 +260,11 @@ impl<'de> Deserialize<'de> for NetworkRecord {
 impl NetworkRecord {
     /// Returns the lowest version that covers the network's protections.
     pub fn version(&self) -> u32 {
-        if self.rate.is_some() {
+        if self.rate.is_some()
+            || !self.spec.default_route_via.is_empty()
+            || (self.spec.outbound.is_some() && self.spec.is_tenant_layer2_network())
+        {
             VERSION_WITH_RATE
-        } else if self.spec.outbound.is_some() && self.spec.is_tenant_layer2_network() {
-            VERSION_WITH_SEGMENT_LIST
-        } else if !self.spec.default_route_via.is_empty() {
-            VERSION_WITH_OWN_ROUTER
         } else if self.spec.port_security {
             VERSION_WITH_PORT_SECURITY
         } else if self.spec.has_access_lists_or_exit() {

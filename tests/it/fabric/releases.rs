@@ -6,7 +6,7 @@ use super::revocation::access;
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
 
-const OUTDATED: &str = "host `h2` runs a release of netpipe before 0.6.0";
+const OUTDATED: &str = "host `h2` runs a release of netpipe before 0.7.0";
 
 #[test]
 fn outdated_host_blocks_shared_changes_joins_and_upgrades() {
@@ -21,12 +21,13 @@ fn outdated_host_blocks_shared_changes_joins_and_upgrades() {
         let put = scene.call(2, "kv put /netpipe/v1/agents/h2");
         put.stdin_text(&record).run().status(0);
     };
-    announce("0.5.0");
+    announce("0.6.0");
 
     let changes = [
         (1, "network add more --subnet 10.9.0.0/24"),
         (1, "network add acme --tenant acme --out none"),
         (1, "attach netns:acme-5 net:acme --service api"),
+        (1, "tenant set acme --rate 8mbit"),
         (3, &format!("fabric join {token}")),
     ];
     for (number, line) in changes.into_iter().chain([(1, "fabric upgrade")]) {
@@ -34,12 +35,12 @@ fn outdated_host_blocks_shared_changes_joins_and_upgrades() {
             .run_until_store_responds(number, line)
             .status(3)
             .stderr_has(OUTDATED)
-            .stderr_has("upgrade it to 0.6.0 first");
+            .stderr_has("upgrade it to 0.7.0 first");
     }
     assert_eq!(scene.list_store_keys(1, "fabric/nodes/").len(), 2);
     scene.netpipe(1, "status").status(1).stdout_has(OUTDATED);
 
-    announce("0.6.0");
+    announce("0.7.0");
     for (number, line) in changes {
         scene.run_until_ok(number, line);
     }

@@ -127,9 +127,8 @@ fn one_command_creates_a_vlan_whose_carrier_changes_in_place() {
             assert!(guest.container.eventually_reaches(OUTSIDE));
         }
 
-        // These are the fields by which 0.6.0 decides.
         let stored = read_stored_network(&scene, "acme");
-        assert_eq!(stored["layer2"] == true, is_carried, "{stored}");
+        assert_eq!(stored["carried_by"], carrier, "{stored}");
         assert_eq!(stored["segment"].is_number(), is_carried, "{stored}");
         guests[2].assert_reaches(&guests[3]);
     }
@@ -204,7 +203,7 @@ fn bridge_add_keeps_connectivity_also_in_a_last_release_network() {
     scene.add_tenant_network(1, "emca", "--bridge br0 --vlan 20");
     let guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 5), (2, "emca", 6)]
         .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
-    store_as_last_release(&scene, "emca");
+    store_without_carrier(&scene, "emca");
 
     for number in [1, 2] {
         scene.run_until_ok(number, "bridge add br0 --vlan-filtering");
@@ -218,17 +217,17 @@ fn bridge_add_keeps_connectivity_also_in_a_last_release_network() {
 }
 
 /// Takes the carrier out of a network's record, which then is as 0.6.0 writes it.
-fn store_as_last_release(scene: &FabricFixture, name: &str) {
+fn store_without_carrier(scene: &FabricFixture, name: &str) {
     let mut stored = read_stored_network(scene, name);
     let fields = stored.as_object_mut().unwrap();
-    fields.retain(|key, _| key != "carried_by" && key != "layer2");
+    fields.retain(|key, _| key != "carried_by");
     fields.insert("segment".into(), 1.into());
     let put = scene.call(1, format!("kv put /netpipe/v1/networks/{name}"));
     put.stdin_text(&stored.to_string()).run().status(0);
 }
 
 #[test]
-fn last_releases_vlan_on_user_bridges_stays_carried_by_the_trunk() {
+fn an_old_vlan_on_user_bridges_stays_carried_by_the_trunk() {
     let scene = start_two_hosts();
     if has_feature("vlan_filtering") {
         for number in [1, 2] {
@@ -236,7 +235,7 @@ fn last_releases_vlan_on_user_bridges_stays_carried_by_the_trunk() {
         }
     }
     scene.run_until_ok(1, "network add acme --vlan 10 --carried-by trunk");
-    store_as_last_release(&scene, "acme");
+    store_without_carrier(&scene, "acme");
 
     for number in [1, 2] {
         scene.stop_agent(number, Signal::SIGTERM);

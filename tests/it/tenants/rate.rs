@@ -6,10 +6,9 @@ use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
-
 use super::site::TenantFixture;
 use super::sockets::REPLY_TIMEOUT;
+use crate::checkout;
 use crate::converge::agent::Agent;
 use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::{until, until_within};
@@ -279,33 +278,22 @@ fn each_host_limits_external_traffic_but_not_traffic_between_hosts() {
     Connection::open(job.container.namespaces(), web, "10.1.0.5:90").assert_above_80kbit();
 }
 
-/// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of 0.6.0. Without it, only that agent's record is there.
+/// NETPIPE_TEST_OLD_PROGRAM names the last release's `netpipe`, which asks what each agent can read.
 #[test]
-fn a_rate_is_refused_beside_an_agent_that_would_ignore_it() {
-    let scene = FabricFixture::with_joined_hosts(2, 2, "");
-    scene.add_tenant_network(1, "acme", "");
-    scene.stop_agent(2, Signal::SIGTERM);
+fn either_release_sets_a_rate_beside_the_others_agent() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
-    if let Ok(program) = &old {
-        scene.set_netpipe_binary(2, program);
-        scene.start_agent(2);
-        until_within(FAILOVER_TIMEOUT, "h2's agent is not recorded", || {
-            scene.list_store_keys(1, "agents/").len() == 2
-        });
-    } else {
-        let record = r#"{"version":1,"since":1,"release":"0.6.0"}"#;
-        scene.netpipe(1, ["kv", "put", "/netpipe/v1/agents/h2", record]).status(0);
-    }
-    let refused = scene.run_until_store_responds(1, "tenant set acme --rate 8mbit");
-    refused.status(3).stderr_has("host `h2` runs a release of netpipe without --rate");
+    let scene = FabricFixture::new(2);
+    scene.set_netpipe_binary(2, old.as_deref().unwrap_or(checkout::netpipe_binary()));
+    let token = scene.init_fabric("");
+    scene.start_agent(1);
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "");
+    until_within(FAILOVER_TIMEOUT, "an agent is not recorded", || {
+        scene.list_store_keys(1, "agents/").len() == 2
+    });
 
-    if old.is_ok() {
-        scene.stop_agent(2, Signal::SIGTERM);
-        scene.run_until_ok(1, "tenant set acme --rate 8mbit");
-        scene.host(2).add_container("web");
-        let refused = scene.run_until_store_responds(2, "attach netns:web net:acme");
-        refused.status(1).stderr_has("has version 4");
-        scene.run_until_ok(1, "tenant set acme --rate none");
-        scene.run_until_ok(2, "attach netns:web net:acme");
+    for number in [1, 2] {
+        let line = format!("tenant set acme --rate {number}mbit");
+        scene.run_until_store_responds(number, &line).status(0);
     }
 }

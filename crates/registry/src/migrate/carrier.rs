@@ -1,9 +1,8 @@
 //! Finds out who carries a tenant's VLAN from 0.6.0, where each host decided that by its own bridge.
 //!
 //! Only a host knows whose its bridge is. So each one reports that once, before it carries anything,
-//! and the answer follows from the reports. Hosts with 0.6.0 ignore all of this, and go on as before.
+//! and the answer follows from the reports.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -58,7 +57,7 @@ impl Registry<'_> {
         let mut record = record.clone();
         if record.spec.carried_by.is_none() {
             let FabricHosts(hosts) = FabricHosts::read(self.kv)?;
-            // 0.6.0 has rewritten a trunk's network, and dropped the field that it does not know.
+            // A trunk's network has no number. 0.6.0 dropped its carrier when it rewrote the record.
             if record.segment.is_none() && !hosts.is_empty() {
                 record.spec.carried_by = Some(CarriedBy::Trunk);
                 return Ok(record);
@@ -74,23 +73,11 @@ impl Registry<'_> {
     }
 }
 
-impl NetworkRecord {
-    /// 0.6.0 carries a VLAN on any bridge if it has `layer2`, and on none if it has no `segment`. A
-    /// network that 0.6.0 has added gains no `layer2`, so that its files and hooks still match there.
-    pub(crate) fn with_vlan_carrier_in_legacy_format(&self) -> Cow<'_, Self> {
-        let mut stored = Cow::Borrowed(self);
-        if self.spec.carried_by == Some(CarriedBy::Fabric) && self.bridge_reports.is_empty() {
-            stored.to_mut().spec.layer2 = true;
-        }
-        stored
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::BridgeReport::{Automatic, Awaited, Missing, OfUser};
     use super::*;
-    use crate::record::{decode, encode};
+    use crate::record::decode;
     use netpipe_store::LocalKv;
 
     fn decode_vlan(more_fields: &str) -> NetworkRecord {
@@ -99,17 +86,9 @@ mod tests {
         decode(b"/netpipe/v1/networks/acme", stored.as_bytes()).unwrap()
     }
 
-    fn is_stored_with_layer2(record: &NetworkRecord) -> bool {
-        let stored = String::from_utf8(encode(record).unwrap()).unwrap();
-        stored.contains(r#""layer2":true"#)
-    }
-
     #[test]
-    fn layer2_is_the_fabric_in_both_directions() {
-        let record = decode_vlan(r#","layer2":true"#);
-        assert_eq!(record, decode_vlan(r#","carried_by":"fabric""#));
-        assert!(is_stored_with_layer2(&record));
-        assert!(!is_stored_with_layer2(&decode_vlan(r#","carried_by":"trunk""#)));
+    fn layer2_is_read_as_the_fabric() {
+        assert_eq!(decode_vlan(r#","layer2":true"#), decode_vlan(r#","carried_by":"fabric""#));
     }
 
     #[test]
@@ -124,7 +103,7 @@ mod tests {
             let record = registry.network_with_this_hosts_bridge_report(&old, report).unwrap();
             assert_eq!(record.spec.carried_by, Some(carrier));
             assert!(!registry.awaits_this_hosts_vlan_bridge_report(&record));
-            assert!(!is_stored_with_layer2(&record));
+            assert!(!record.spec.layer2);
             assert_eq!(record.segment, old.segment);
         }
     }
@@ -139,7 +118,7 @@ mod tests {
                 choose_fabric_or_trunk_from_bridge_reports(&names.into_iter().zip(hosts).collect());
 
             let count = |kind| hosts.iter().filter(|host| **host == kind).count();
-            // An awaited host still runs 0.6.0, and may be one that the fabric connects.
+            // An awaited host may be one that the fabric connects.
             let may_connect_hosts = count(Automatic) > 0 && count(Automatic) + count(Awaited) > 1;
             if count(OfUser) > 1 {
                 assert_eq!(carrier, CarriedBy::Trunk, "{hosts:?}");

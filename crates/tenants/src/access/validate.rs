@@ -3,23 +3,13 @@
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_registry::outdated_hosts::require_agents_support_record_version;
 use netpipe_registry::query::AttachmentFilter;
-use netpipe_registry::record::VERSION_WITH_SEGMENT_LIST;
 use netpipe_spec::{AccessLists, AttachLinkOptions, NetworkName, NetworkSpec};
 
 /// Rejects default lists that the network cannot enforce, and warns about dubious entries.
 pub fn validate_default_lists(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     let lists = spec.default_access_lists();
     lists.check_enforceable(&format_args!("network `{name}`"), spec)?;
-    if spec.outbound.is_some() && spec.is_tenant_layer2_network() {
-        let feature = "--out in a VLAN or on layer 2";
-        require_agents_support_record_version(
-            ctx.records.kv()?,
-            VERSION_WITH_SEGMENT_LIST,
-            feature,
-        )?;
-    }
     for warning in lists.lint_warnings() {
         ctx.warn_once(warning);
     }

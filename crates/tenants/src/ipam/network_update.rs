@@ -140,7 +140,7 @@ pub fn validate_network_change(
     access::validate::validate_default_lists(ctx, name, new)?;
     access::validate::reject_change_breaking_container_acls(ctx, name, old, new)?;
     exit::validate::validate_network_exit(ctx, new)?;
-    own_router::validate_network(ctx, name, Some(old), new)?;
+    own_router::reject_exit_beside_own_router(ctx, name, new)?;
     if !change_affects_attachments(old, new) {
         return Ok(Vec::new());
     }

@@ -5,31 +5,12 @@ use std::net::IpAddr;
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_registry::outdated_hosts::require_agents_support_record_version;
-use netpipe_registry::record::{AttachmentRecord, VERSION_WITH_OWN_ROUTER};
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec};
-
-pub(super) fn validate_network(
-    ctx: &Context,
-    name: &NetworkName,
-    old: Option<&NetworkSpec>,
-    new: &NetworkSpec,
-) -> Result<()> {
-    // An older agent would route its containers past the own router, or leave them without a tenant.
-    let feature = if !new.default_route_via.is_empty() {
-        Some("--default-route=IP")
-    } else {
-        old.filter(|old| old.is_same_vlan_gaining_tenant(new)).map(|_| "VLANs that gain a tenant")
-    };
-    if let Some(feature) = feature.filter(|_| old != Some(new)) {
-        require_agents_support_record_version(ctx.records.kv()?, VERSION_WITH_OWN_ROUTER, feature)?;
-    }
-    reject_exit_beside_own_router(ctx, name, new)
-}
 
 /// Fails if the tenant of `spec` would have both an exit and a network with an own router. An exit
 /// applies to all networks of its tenant, and a network that joins the tenant inherits it.
-fn reject_exit_beside_own_router(
+pub(super) fn reject_exit_beside_own_router(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,

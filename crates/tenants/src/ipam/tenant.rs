@@ -11,9 +11,8 @@ use netpipe_context::messages::with_error_context;
 use netpipe_host::setup;
 use netpipe_plan::router::names;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
-use netpipe_registry::outdated_hosts::require_agents_support_record_version;
 use netpipe_registry::query::AttachmentFilter;
-use netpipe_registry::record::{AttachmentRecord, NetworkRecord, VERSION_WITH_RATE};
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{
     BytesPerSecond, IfName, NetworkName, NetworkSpec, TenantExitSelector, TenantName,
     find_similar_name,
@@ -137,7 +136,7 @@ pub fn set_tenant_bandwidth_limit(
 ) -> Result<()> {
     require_local_overview(ctx, name)?;
     if rate.is_some() {
-        require_agents_support_record_version(ctx.records.kv()?, VERSION_WITH_RATE, "--rate")?;
+        ctx.records.reject_outdated_agents()?;
         // A host without the tenant's router would notice only at its first container.
         netpipe_exec::shaping::require_tbf_support()?;
     }

@@ -196,7 +196,7 @@ fn validate_new_network_and_reclaim_ips(
     ctx.records.reject_outdated_agents()?;
     access::validate::validate_default_lists(ctx, name, spec)?;
     exit::validate::validate_network_exit(ctx, spec)?;
-    own_router::validate_network(ctx, name, None, spec)?;
+    own_router::reject_exit_beside_own_router(ctx, name, spec)?;
     if spec.tenant.is_some() {
         require_network_has_no_attachments(ctx, name, "another gateway")?;
     }
