@@ -75,7 +75,7 @@ pub fn run_agent(
     let plugin = start_docker_plugin(options, &settings, plugin_socket, &inbox, &reporter)?;
     let docker_driver = &plugin.driver;
 
-    let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
+    let _agent_lock = agent::try_acquire_agent_lock(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent is already running on this host")
             .with_hint("netpipe agent status")
     })?;

@@ -254,26 +254,12 @@ fn connect_to_agent_and_read_lines(
     Ok(BufReader::new(stream).lines())
 }
 
-/// The class of the agent's locks, which groups their lock files, and also the name of its main
-/// lock.
+/// Both the class and the name of the agent's lock.
 const AGENT_LOCK: &str = "agent";
 
-/// The locks without which the programs of 0.6.0 take a running agent for an outdated one.
-const RELEASE_LOCKS: [&str; 2] = ["without-dns", "recent"];
-
-/// Takes the locks that the agent holds while it runs. Returns `None` if another agent holds them.
-pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 3]>> {
-    let mut locks = Vec::new();
-    for name in RELEASE_LOCKS.into_iter().chain([AGENT_LOCK]) {
-        let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
-            return Ok(None);
-        };
-        // Each lock goes to the front, so that the locks are released in reverse order.
-        // `AGENT_LOCK` is then never held without the other two, so an agent that is starting or
-        // stopping does not look like an older one.
-        locks.insert(0, lock);
-    }
-    Ok(locks.try_into().ok())
+/// Takes the lock that the agent holds while it runs. Returns `None` if another agent holds it.
+pub fn try_acquire_agent_lock(state_dir: &Path) -> Result<Option<PidFileLock>> {
+    lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, AGENT_LOCK)
 }
 
 /// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
@@ -387,24 +373,4 @@ pub fn call_dns_control_socket_with_retries<T: DeserializeOwned>(
 /// or timeout is ignored.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_control_socket(state_dir, &DnsControlRequest::Follow(cookie));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_main_lock_is_taken_after_those_that_show_the_version() {
-        for name in RELEASE_LOCKS {
-            let directory = tempfile::tempdir().unwrap();
-            let state_dir = directory.path();
-            let _held_lock = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name).unwrap();
-            // Taking and releasing the main lock would remove this file.
-            let main_lock_path = lock::pid_lock_path(state_dir, AGENT_LOCK, AGENT_LOCK);
-            std::fs::write(&main_lock_path, "").unwrap();
-
-            assert!(try_acquire_agent_locks(state_dir).unwrap().is_none());
-            assert!(main_lock_path.exists(), "it was taken before `{name}`");
-        }
-    }
 }

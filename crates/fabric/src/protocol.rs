@@ -123,9 +123,6 @@ pub struct JoinOffer {
     pub observed_address: IpAddr,
     /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
-    /// Always true. Without it, a host with 0.6.0 would not bring its access lists and services.
-    #[serde(default)]
-    pub knows_lists: bool,
 }
 
 impl JoinOffer {

@@ -371,7 +371,6 @@ impl ManagerSession {
             ca: self.authority.certificate.clone(),
             ca_history: self.history.clone(),
             observed_address,
-            knows_lists: true,
             peers,
         })
     }

@@ -17,7 +17,7 @@ use crate::admin::{FabricAdminClient, MAX_CAS_ATTEMPTS, too_many_conflicts_error
 use crate::enrolment::LockedLocalHost;
 use crate::pki::PublicKey;
 use crate::protocol::{self, ControlChannel, ControlRequest};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_exec::fault_injection;
@@ -261,12 +261,6 @@ impl Controllers {
                 Err(error) => {
                     reasons.push(format!("on `{label}`, {error}"));
                     hints.extend(error.hints().iter().map(|hint| format!("{label}: {hint}")));
-                    // A controller closes the connection if it does not know the request.
-                    if error.kind() == ErrorKind::Unreachable {
-                        hints.push(format!(
-                            "{label}: if it has an earlier release, first run: netpipe fabric upgrade"
-                        ));
-                    }
                 }
             }
         }
