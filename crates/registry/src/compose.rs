@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::guarded_write::{DiskSyncMode, RecordUnchangedCondition};
-use crate::keyed_record::KeyedRecord;
+use crate::keyed_record::{KeyedRecord, decode_and_verify_key};
 use crate::record::{AddressRecord, RECORD_VERSION, RecordState, encode};
 use crate::reservation::VersionedAddressRecord;
 use crate::{Registry, concurrent_change_error, keys};
@@ -33,8 +33,7 @@ pub struct ComposeServiceRecord {
     /// resources.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
-    /// The kernel's ID of the host's boot, within which `host_cookie` and a bridge's `index` are
-    /// valid.
+    /// The kernel's ID of the host's boot, within which `host_cookie` is valid.
     pub boot_id: String,
     /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
@@ -61,10 +60,6 @@ pub struct BridgeClaim {
     /// Whether the bridge was created for this service.
     #[serde(rename = "made", default)]
     pub created: bool,
-    /// The bridge's interface index, which identifies the bridge within one boot. Zero while
-    /// unknown. Only 0.6.0 reads it, and leaves a bridge with another index.
-    #[serde(default)]
-    pub index: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,13 +201,9 @@ impl Registry<'_> {
     /// Returns the Compose provider services on this host, with a separate error for each
     /// unreadable record.
     pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeServiceRecord>>> {
-        let mut services =
-            self.list_records::<ComposeServiceRecord>(&keys::one_host_compose_prefix(self.host))?;
-        // A project's hooks are stored under the same prefix, as a service with a reserved name.
-        let is_hooks_record =
-            |record: &ComposeServiceRecord| record.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART;
-        services.retain(|record| !record.as_ref().is_ok_and(is_hooks_record));
-        Ok(services)
+        let mut pairs = self.kv.get_prefix(&keys::one_host_compose_prefix(self.host))?;
+        pairs.retain(|pair| !keys::is_compose_hooks_key(&pair.key));
+        Ok(pairs.iter().map(decode_and_verify_key).collect())
     }
 
     /// Returns the addresses that the service has reserved in `network`, each with its label.

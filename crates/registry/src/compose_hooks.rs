@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::keyed_record::{KeyedRecord, decode_and_verify_key};
-use crate::record::{AttachmentId, RECORD_VERSION, RecordState};
+use crate::record::{AttachmentId, RECORD_VERSION};
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::{ComposeName, IfName, NetworkName, Target, TopologyName, TrafficShape, VlanSet};
@@ -24,11 +24,11 @@ pub struct ProjectHooksRecord {
     version: u32,
     host: String,
     pub project: ComposeName,
-    /// A fixed placeholder for a service name. With `service`, `state` and `boot_id` present,
-    /// 0.6.0 can decode this record as a Compose provider service that owns no
-    /// resources.
+    /// `service` and `state` are placeholders, because 0.7.0 also decodes this record as a provider's.
+    #[serde(default)]
     service: String,
-    state: RecordState,
+    #[serde(default)]
+    state: String,
     /// The boot in which hooks last ran.
     pub boot_id: String,
     /// The socket of the container engine that runs the project.
@@ -158,7 +158,7 @@ impl ProjectHooksRecord {
             host: host.to_owned(),
             project,
             service: keys::COMPOSE_HOOKS_KEY_PART.to_owned(),
-            state: RecordState::Active,
+            state: "active".to_owned(),
             boot_id: String::new(),
             engine,
             topology,
@@ -196,7 +196,6 @@ impl RecordedHook {
         self.run.number == 0 && !self.expired
     }
 
-    /// The mark is no field of its own, because 0.6.0 cannot update a record with unknown fields.
     pub fn mark_unconfirmed_by_later_run(&mut self) {
         self.run.number = 0;
     }

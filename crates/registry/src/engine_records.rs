@@ -22,8 +22,7 @@ pub const MAX_NETWORKS_PER_DELETION: usize = 60;
 
 #[derive(Debug, Default)]
 pub struct ContainerEngineRecords {
-    /// The records of Compose provider services. The record of a project's hooks is listed here
-    /// too, as a service that owns no resources.
+    /// The records of Compose provider services.
     pub services: Vec<ComposeServiceRecord>,
     pub docker_networks: Vec<DockerNetworkRecord>,
     /// The raw text of records that could not be decoded, for example because another host runs a
@@ -53,7 +52,7 @@ impl ContainerEngineRecords {
         self.unchanged_guards.push(prefix_unchanged_since_guard(prefix, response.revision));
 
         let mut records = Vec::new();
-        for pair in &response.kvs {
+        for pair in response.kvs.iter().filter(|pair| !keys::is_compose_hooks_key(&pair.key)) {
             match decode(&pair.key, &pair.value) {
                 Ok(record) => records.push(record),
                 Err(_) => self.unreadable.push(String::from_utf8_lossy(&pair.value).into_owned()),

@@ -2,6 +2,7 @@
 //! released builds use this format, and transactions compare stored values byte by byte with what
 //! this build writes. Changing any JSON here requires a migration.
 
+use crate::Registry;
 use crate::bridge::BridgeRecord;
 use crate::compose::ComposeServiceRecord;
 use crate::compose_hooks::ProjectHooksRecord;
@@ -10,6 +11,7 @@ use crate::port::{DirectRouteRecord, NicPortRecord};
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
 use crate::service::{BackendRecord, FabricPortsRecord, HostDrainRecord, ServiceRecord};
 use crate::tunnel::TunnelRecord;
+use netpipe_store::{Kv, LocalKv};
 
 /// Asserts that `text`, with its lines trimmed and joined, decodes and then encodes to exactly the
 /// same bytes.
@@ -224,7 +226,7 @@ fn a_service_of_compose() {
     assert_json_round_trip::<ComposeServiceRecord>(
         r#"{"version":1,"host":"h1","project":"shop","service":"net","state":"active",
         "leaving":true,"boot_id":"b","host_cookie":1,"asked":["bridge=br-c"],
-        "bridge":{"name":"br-c","ovs":false,"made":true,"index":10},
+        "bridge":{"name":"br-c","ovs":false,"made":true},
         "network":{"name":"c","spec":{"bridge":"br-c","subnets":["10.5.0.0/24"],"gateways":[],
         "ranges":[],"exclude":[]},"made":true},
         "tunnel":{"name":"vx10","made":true,"wire":{"kind":"vxlan","local":null,
@@ -252,6 +254,16 @@ fn the_hooks_of_a_project_also_read_as_a_service() {
 
     let service: ComposeServiceRecord = decode(b"", text.as_bytes()).unwrap();
     assert!(!service.is_unfinished());
+
+    // A later release may omit the placeholders.
+    let dir = tempfile::tempdir().unwrap();
+    let kv = LocalKv::open(dir.path()).unwrap();
+    let bare = text.replace(r#""service":"_hooks","state":"active","#, "");
+    kv.put(b"/netpipe/v1/compose/h1/shop/_hooks", bare.as_bytes()).unwrap();
+    let registry = Registry::new(&kv, "h1");
+    assert!(registry.find_hooks(&service.project).unwrap().is_some());
+    assert!(registry.list_compose_records().unwrap().is_empty());
+    assert!(!registry.engine_records(None).unwrap().unreadable_records_mention("acme"));
 }
 
 #[test]

@@ -219,46 +219,6 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Updates the records of the Compose services that created the bridge `name`, after the bridge was
-/// recreated. A service's claim, the note in its record that it uses the bridge, gets the new
-/// interface index, and the record gets the current boot ID.
-///
-/// This function takes no Compose lock, because that lock must be taken before all others. If
-/// another process changes a service's record meanwhile, the update here fails and is skipped. That
-/// is safe, because the other process has looked up the new link itself.
-pub fn update_bridge_ifindex_in_compose_records(ctx: &Context, name: &IfName) -> Result<()> {
-    let records = ctx.registry()?.list_compose_records()?;
-    for record in records.into_iter().flatten() {
-        let mut after = record.clone();
-        let Some(claim) = &mut after.bridge else {
-            continue;
-        };
-        if !claim.created || claim.name != *name {
-            continue;
-        }
-        // A service that was set up from another network namespace means a different bridge of the
-        // same name.
-        if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
-            continue;
-        }
-
-        // Update the interface index only for a Linux bridge. Compose records hold none for an Open
-        // vSwitch bridge.
-        if !claim.ovs
-            && let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)?
-        {
-            claim.index = link.index;
-        }
-        after.boot_id = ctx.boot_id()?.to_owned();
-        after.host_cookie = ctx.host_cookie;
-
-        if let Err(error) = ctx.registry()?.update_record(&record, &after) {
-            tracing::info!(%error, service = record.qualified_name(), "its record was changed in the meantime");
-        }
-    }
-    Ok(())
-}
-
 pub fn list_nic_port_records_of_bridge(
     ctx: &Context,
     bridge: &IfName,

@@ -85,11 +85,6 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     drop(lock);
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    // The record of a Compose service that created the bridge has the bridge's interface index, and
-    // a recreated bridge has a new one.
-    if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
-        bridge_record::update_bridge_ifindex_in_compose_records(ctx, name)?;
-    }
 
     repair_plan.reject_unrepairable()
 }

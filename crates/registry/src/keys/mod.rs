@@ -480,6 +480,10 @@ pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
     build_key(["compose", host, project.as_str(), COMPOSE_HOOKS_KEY_PART])
 }
 
+pub(crate) fn is_compose_hooks_key(key: &[u8]) -> bool {
+    split_key(key, "compose").is_some_and(|[_, _, service]| service == COMPOSE_HOOKS_KEY_PART)
+}
+
 pub fn parse_project_from_compose_hooks_key(host: &str, key: &[u8]) -> Option<ComposeName> {
     let [key_host, project, service] = split_key(key, "compose")?;
     if key_host != host || service != COMPOSE_HOOKS_KEY_PART {
@@ -520,7 +524,7 @@ pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
 // --- Claims to DNS names ---
 
 /// Claims lie in the index of veth peers, because every host of a fabric may write its part of it,
-/// and 0.6.0 copies, restores and deletes that part without reading it. No target starts
+/// and that part is copied, restored and deleted with the host. No target starts
 /// with a colon.
 const NAME_CLAIMS_KEY_PART: &str = ":names";
 

@@ -73,11 +73,9 @@ fn build_bridge_claim(
             _ => declared.is_ovs(),
         },
         created: true,
-        index: 0,
     };
     // The service also takes over a bridge that an attachment has created, as `bridge add` does.
     if let Some(bridge) = find_claimed_bridge(ctx, &claim)? {
-        claim.index = bridge.index;
         claim.created = is_creator || (bridge.is_created_by_netpipe && !bridge.is_permanent);
     }
     Ok(claim)
@@ -89,9 +87,6 @@ pub fn fill_claims_with_resource_identity(
     record: &mut ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
 ) -> Result<()> {
-    if let Some(claim) = &mut record.bridge {
-        claim.index = find_claimed_bridge(ctx, claim)?.map_or(0, |bridge| bridge.index);
-    }
     if let (Some(claim), Some((_, spec))) = (&mut record.network, &declared.network) {
         claim.spec.clone_from(spec);
     }
@@ -171,8 +166,6 @@ pub fn is_bridge_deleted_with_last_service(ctx: &Context, claim: &BridgeClaim) -
 
 #[derive(Debug)]
 pub struct ObservedBridge {
-    /// Zero for Open vSwitch, which recreates the link at each start.
-    index: u32,
     is_created_by_netpipe: bool,
     is_permanent: bool,
     pub addresses: Vec<IpNetwork>,
@@ -183,7 +176,6 @@ pub fn find_claimed_bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<
     if claim.ovs {
         let existing = ovs_bridge::find(ctx, &claim.name)?;
         return Ok(existing.map(|state| ObservedBridge {
-            index: 0,
             is_created_by_netpipe: ovs_port_owner::is_netpipe_bridge(&state.bridge),
             is_permanent: state.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: state.addresses.iter().map(|address| address.ip).collect(),
@@ -193,7 +185,6 @@ pub fn find_claimed_bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<
 
     let existing = linux_bridge::find(ctx, &claim.name)?;
     Ok(existing.map(|bridge| ObservedBridge {
-        index: bridge.link.index,
         is_created_by_netpipe: bridge.is_owned_by_netpipe()
             || linux_bridge::is_half_created(ctx, &bridge.link, &claim.name),
         is_permanent: bridge.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
