@@ -20,7 +20,7 @@ leads_to() { shows "^$2\$" list_hosts_of "$1"; }
 list_keys() { here netpipe kv get --prefix --keys-only /netpipe/v1/peers/; }
 list_claims() { list_keys | sed /:adopted/d; }
 
-# As after an upgrade from 0.6.0, the agent of h1 starts without claims.
+# As after a move into a shared store, the agent of h1 starts without claims.
 forget_claims() {
   eventually on h1 netpipe kv del --prefix /netpipe/v1/peers/h1/
   stop_daemon h1 agent

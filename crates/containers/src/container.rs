@@ -88,7 +88,7 @@ impl Container {
         if has_unverified_labels {
             return None;
         }
-        ComposeIdentity::parse(&self.labels, self.has_volume).map(Box::new)
+        ComposeIdentity::parse(&self.labels).map(Box::new)
     }
 }
 

@@ -42,7 +42,7 @@ fn an_attachment() {
         "gateways":["10.0.0.1"],"default_route":true,"port_security":true},
         "own_addresses":["10.0.0.5"],"own_subnets":true,"own_gateways":["10.0.0.1"],"own_routes":true,
         "own_port_security":true},
-        "compose":{"project":"shop","service":"app","job_of":["app"],"has_volume":true},
+        "compose":{"project":"shop","service":"app","job_of":["app"]},
         "stateful":{"id":"c0ffee","name":"web","compose":["shop","app"],"engine":"/run/docker.sock",
         "described_in":"/var/lib/docker/containers"},"withheld_names":["app"],
         "addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode};
+use crate::record::{AttachmentRecord, RECORD_VERSION, decode, encode};
 use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
 use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{HexBytes32, NetworkName};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, Op, Revision, Txn};
+use netpipe_store::{Compare, Op, Txn};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameClaimRecord {
@@ -55,13 +55,6 @@ impl AttachmentRecord {
             Some(name.as_str()) != self.short_container_id() || !container.id.starts_with(name)
         });
         names
-    }
-
-    /// Returns whether the container has volumes for which its host makes no claim, as with
-    /// release 0.6.0.
-    pub fn has_volumes_but_claims_no_dns_name(&self) -> bool {
-        let has_volume = self.compose.iter().any(|compose| compose.has_volume);
-        has_volume && self.stateful.is_none() && self.backend.is_none()
     }
 }
 
@@ -166,12 +159,6 @@ impl Registry<'_> {
         self.kv.txn(&txn)?;
         Ok(())
     }
-
-    /// Returns the store's revision at which an attachment was recorded.
-    pub fn attachment_create_revision(&self, id: &AttachmentId) -> Result<Option<Revision>> {
-        let pair = self.kv.get(&keys::attachment_key(id))?;
-        Ok(pair.map(|pair| pair.create_revision))
-    }
 }
 
 #[cfg(test)]
@@ -200,7 +187,7 @@ mod tests {
         assert_eq!(set("h1", &shop, &["c"]), "h2 h1");
         assert_eq!(set("h2", &shop, &["b", "d"]), "h2 h1");
         assert_eq!(set("h2", &shop, &[]), "h1");
-        // Release 0.6.0 reads the same prefix in this way.
+        // The index of veth peers has the same prefix.
         assert_eq!(Registry::new(&kv, "h1").list_veth_pair_attachment_ids().unwrap(), []);
     }
 }

@@ -6,16 +6,16 @@ use std::path::PathBuf;
 
 use super::claim_dns_names_or_withhold_taken_ones;
 use super::engine_view::{EngineContainerListing, list_containers_by_engine};
+use super::migrate;
 use netpipe_base::Result;
 use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_containers::{EngineClient, ListedContainer};
 use netpipe_context::Context;
-use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::NetworkName;
 use netpipe_spec::stateful::StatefulContainer;
 
 /// Claims or withholds the names of all stateful containers of this host. `sockets` are the engines
-/// that may be asked about volumes, which the records of 0.6.0 lack.
+/// that may be asked about volumes.
 pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) -> Result<()> {
     let registry = ctx.registry()?;
     let mut records = registry.attachments()?.records;
@@ -32,7 +32,7 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
     for record in records {
         let mut claimed = record.clone();
         if claimed.stateful.is_none() {
-            claimed.stateful = find_stateful_container_of_record(ctx, &mut engines, &record)?;
+            claimed.stateful = migrate::find_stateful_container(ctx, &mut engines, &record)?;
         }
         if claimed.stateful.is_none() {
             continue;
@@ -95,19 +95,6 @@ fn map_engine_networks_to_registered(
     Ok(names.map(|names| names.into_iter().filter_map(to_pair).collect()))
 }
 
-/// Returns the short IDs of the stateful containers in the engines at `sockets`.
-pub fn list_stateful_container_ids(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<String>> {
-    let mut ids = Vec::new();
-    for mut engine in list_containers_by_engine(ctx, sockets)? {
-        for listed in &engine.containers {
-            let container = listed.to_container();
-            let stateful = engine.client.find_stateful(&container, &ctx.interrupt)?;
-            ids.extend(stateful.map(|stateful| format!("{:.12}", stateful.id)));
-        }
-    }
-    Ok(ids)
-}
-
 /// Claims the name and the Compose service of a container that was stopped before its host made
 /// claims. Its links in the engine's networks have no records then.
 fn claim_dns_names_of_stopped_container(
@@ -144,20 +131,4 @@ fn claim_dns_names_of_stopped_container(
         }
     }
     Ok(())
-}
-
-fn find_stateful_container_of_record(
-    ctx: &Context,
-    engines: &mut [EngineContainerListing],
-    record: &AttachmentRecord,
-) -> Result<Option<Box<StatefulContainer>>> {
-    let Some(id) = record.short_container_id() else {
-        return Ok(None);
-    };
-    for EngineContainerListing { client, containers } in engines {
-        if let Some(listed) = containers.iter().find(|listed| listed.id.starts_with(id)) {
-            return client.find_stateful(&listed.to_container(), &ctx.interrupt);
-        }
-    }
-    Ok(None)
 }

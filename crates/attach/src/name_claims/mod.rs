@@ -5,9 +5,10 @@
 
 mod adopt;
 mod engine_view;
+mod migrate;
 pub mod release;
 
-pub use adopt::{claim_names_of_attached_containers, list_stateful_container_ids};
+pub use adopt::claim_names_of_attached_containers;
 pub use engine_view::list_default_engine_sockets;
 
 use std::collections::BTreeSet;
@@ -61,7 +62,6 @@ impl AddedNameClaims {
 /// The names that one link of a stateful container needs.
 struct NameRequest<'a> {
     ctx: &'a Context,
-    record: &'a AttachmentRecord,
     network: &'a NetworkName,
     container: &'a StatefulContainer,
     names: BTreeSet<String>,
@@ -83,7 +83,6 @@ impl<'a> NameRequest<'a> {
         let previous_names = previous.map(AttachmentRecord::dns_names_except_withheld);
         (ctx.records.is_shared() && !names.is_empty()).then(|| Self {
             ctx,
-            record,
             network,
             container,
             names,
@@ -105,44 +104,19 @@ impl<'a> NameRequest<'a> {
             .collect()
     }
 
-    /// Returns the names that other hosts have, by a claim or by a record of release 0.6.0.
+    /// Returns the names that other hosts have. Fails for a new name while the store is unreachable,
+    /// because the local copy has no claims of other hosts.
     fn find_names_taken_by_other_hosts(
         &self,
         claims: &[NameClaimRecord],
     ) -> Result<Vec<TakenName>> {
-        let mut taken = self.find_names_claimed_by_other_hosts(claims);
-        let mut unclaimed = self.names.clone();
-        unclaimed.retain(|name| claims.iter().all(|claim| claim.name != *name));
-        if unclaimed.is_empty() {
-            return Ok(taken);
+        let mut new_names = self.names.difference(&self.previous_names);
+        if new_names.any(|name| claims.iter().all(|claim| claim.name != *name))
+            && let Some(outage) = self.ctx.records.outage_error()
+        {
+            return Err(outage);
         }
-
-        // The local copy has no claims of other hosts.
-        if let Some(outage) = self.ctx.records.outage_error() {
-            let is_unchanged = unclaimed.is_subset(&self.previous_names);
-            return if is_unchanged { Ok(taken) } else { Err(outage) };
-        }
-
-        let registry = self.ctx.registry()?;
-        for other in registry.list_network_attachments_on_all_hosts(self.network)? {
-            if other.owner.host == self.ctx.host || !other.has_volumes_but_claims_no_dns_name() {
-                continue;
-            }
-            for name in unclaimed.intersection(&other.dns_names_except_withheld()) {
-                // Of two containers that both have the name already, the earlier one keeps it.
-                let keeps_name = self.previous_names.contains(name)
-                    && registry.attachment_create_revision(&self.record.owner)?
-                        < registry.attachment_create_revision(&other.owner)?;
-                if !keeps_name {
-                    taken.push(TakenName {
-                        name: name.clone(),
-                        host: other.owner.host.clone(),
-                        container: other.target_for_netns_lookup().to_string(),
-                    });
-                }
-            }
-        }
-        Ok(taken)
+        Ok(self.find_names_claimed_by_other_hosts(claims))
     }
 
     /// Adds the container to this host's claims, and returns the claims that lacked it. The caller

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::deb_package;
 use super::release::find_raft_member_binary;
-use netpipe_attach::name_claims::{list_default_engine_sockets, list_stateful_container_ids};
 use netpipe_base::{Result, file};
 use netpipe_context::{Context, agent};
 use netpipe_host::setup::{
@@ -44,10 +43,6 @@ pub struct DeployHostFacts {
     /// The host's existing fabric problems. The new release collects them, so that a problem found
     /// by a new check is not blamed on the upgrade.
     pub problems: Vec<FindingId>,
-    /// The IDs of the containers that have volumes and are no replicas, which the records of
-    /// release 0.6.0 do not tell.
-    #[serde(default)]
-    pub stateful_containers: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -137,14 +132,6 @@ fn collect_fabric_problems(ctx: &Context) -> Vec<FindingId> {
     problems.map(|finding| finding.id()).collect()
 }
 
-/// Returns none outside a fabric, or if an engine fails, which must not prevent an upgrade.
-fn collect_stateful_containers(ctx: &Context) -> Vec<String> {
-    if ctx.membership.is_none() {
-        return Vec::new();
-    }
-    list_stateful_container_ids(ctx, &list_default_engine_sockets(ctx)).unwrap_or_default()
-}
-
 impl InstalledProgram {
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
         let path = find_installed_path()?;
@@ -172,7 +159,6 @@ impl DeployHostFacts {
 
         Ok(Self {
             problems: collect_fabric_problems(ctx),
-            stateful_containers: collect_stateful_containers(ctx),
             is_read_only: directory
                 .is_some_and(|directory| access(directory, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),

@@ -16,7 +16,6 @@ mod protocol;
 mod release;
 mod rollback_snapshot;
 mod session;
-mod split_names;
 mod ssh_destination;
 mod sudo_password;
 mod upgrade;

@@ -15,7 +15,6 @@ use super::monitor::{COMMIT_TIMEOUT_MARGIN, FabricMonitor, finding_to_error};
 use super::protocol::InstallerRequest;
 use super::release::AvailableReleases;
 use super::session::InstallerSession;
-use super::split_names::reject_stateful_containers_sharing_name;
 use super::ssh_destination::{self, SshDestination};
 use super::{HostDeployOutcome, checks};
 use netpipe_base::{Error, Result, ShellCommand};
@@ -227,11 +226,6 @@ impl FabricUpgradeCommand<'_> {
                 .map_err(|error| cannot_upgrade_error(name, error))?;
             checked_hosts.push(checked);
         }
-
-        let ctx = self.fabric_monitor().open_context()?;
-        let records = ctx.registry()?.read_all_hosts_records()?;
-        let facts = Vec::from_iter(checked_hosts.iter().map(|host| &host.session.facts));
-        reject_stateful_containers_sharing_name(&records.attachments.records, &facts)?;
         Ok(checked_hosts)
     }
 

@@ -54,10 +54,9 @@ pub(super) fn read_container_labels(
     let mut labels = merge_labels(sources);
     remove_unsupported_labels_with_warning(&mut labels, entry_point, warn);
 
-    let has_volume = false;
     let compose = podman_container
         .compose_identity()
-        .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
+        .or_else(|| ComposeIdentity::parse(&labels).map(Box::new));
     // Services and ports come from the merged labels, but the access lists were merged separately.
     let parsed_labels = ContainerLabels { lists, ..ContainerLabels::parse(&labels) };
     let stateful =

@@ -23,14 +23,10 @@ pub struct ComposeIdentity {
     /// these names to the container. Empty for other containers.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub job_of: Vec<DnsAlias>,
-    /// Whether the container can write to a volume, in which case a replica on another host would
-    /// have different data.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub has_volume: bool,
 }
 
 impl ComposeIdentity {
-    pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
+    pub fn parse(labels: &BTreeMap<String, String>) -> Option<Self> {
         let (project, service) = compose_project_and_service(labels)?;
         let job_of = if is_one_off(labels) {
             access_list_names_of_one_off_container(&service, labels)
@@ -38,7 +34,7 @@ impl ComposeIdentity {
             Vec::new()
         };
 
-        Some(Self { project, service, job_of, has_volume })
+        Some(Self { project, service, job_of })
     }
 }
 

@@ -471,14 +471,11 @@ mod tests {
         strip_image_labels(&mut labels, |name, _| {
             [COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL].contains(&name)
         });
-        assert_eq!(
-            join_with_commas(ComposeIdentity::parse(&labels, false).unwrap().job_of),
-            "app, api"
-        );
+        assert_eq!(join_with_commas(ComposeIdentity::parse(&labels).unwrap().job_of), "app, api");
         assert_eq!(compose_dns_alias(&labels), None);
 
         strip_image_labels(&mut labels, |_, _| true);
-        assert!(ComposeIdentity::parse(&labels, false).unwrap().job_of.is_empty());
+        assert!(ComposeIdentity::parse(&labels).unwrap().job_of.is_empty());
     }
 
     #[test]
