@@ -13,6 +13,7 @@ pub mod firewall_check;
 pub mod lifecycle;
 mod lifecycle_plan;
 pub mod loop_detection;
+pub mod migrate;
 pub mod nat_undo;
 pub mod netns;
 pub mod nic_users;

@@ -90,8 +90,12 @@ fn update_recorded_underlay_interfaces(ctx: &Context) -> Result<()> {
 pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
     let name = intern_table_name(ctx.store_id()?);
     let owner = format_owner_mark(Some(ctx.store_id()?), &ctx.host);
-    let desired =
-        build_tunnel_table(name, owner.clone(), &list_tunnels_with_underlay_interfaces(ctx)?);
+    let mut tunnels = Vec::new();
+    for stored in ctx.registry()?.tunnels()? {
+        tunnels.extend(stored.this_and_replaced_tunnel_record().cloned());
+    }
+    crate::migrate::add_missing_paths(ctx, &mut tunnels)?;
+    let desired = build_tunnel_table(name, owner.clone(), &tunnels);
 
     Ok(match (read_table(ctx, NftReadScope::ChainsAndSets)?, desired) {
         (None, desired) => desired.map(TableChange::Create),
@@ -104,23 +108,6 @@ pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
             (differs || existing.has_other_owner(&owner)).then_some(TableChange::Replace(desired))
         }
     })
-}
-
-/// Lists the records and those that they replace. A record of 0.6.0 has no paths until its first
-/// repair, and must not be cut off by a command for another tunnel.
-fn list_tunnels_with_underlay_interfaces(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let mut records = Vec::new();
-    for stored in ctx.registry()?.tunnels()? {
-        for mut record in stored.this_and_replaced_tunnel_record().cloned() {
-            if record.remotes().any(|peer| record.allowed_egress_path_to_peer(peer).is_none()) {
-                record.paths =
-                    compare_recorded_paths_with_routes(&mut ctx.open_host_netlink()?, &record)?
-                        .paths;
-            }
-            records.push(record);
-        }
-    }
-    Ok(records)
 }
 
 fn read_table(ctx: &Context, scope: NftReadScope) -> Result<Option<NftTableSnapshot>> {

@@ -1,6 +1,6 @@
 //! Repairs the IPv6 link-local addresses of netpipe's links on the host, and closes those without any.
 //!
-//! Commands keep these addresses right. What is left are the links of releases up to 0.6.0, those
+//! Commands keep these addresses right. What is left are the links of earlier releases, those
 //! that Open vSwitch has recreated, and bridges whose addresses somebody else has changed.
 
 use std::collections::BTreeSet;

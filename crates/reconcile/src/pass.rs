@@ -120,7 +120,7 @@ pub fn check_or_repair_scope(
     // checked for here: all objects are done, and their outcomes must be reported.
     if is_whole_host {
         outcomes.extend(check_or_repair_bridge_settings(ctx, &mut checker, should_repair)?);
-        // Like those settings, the link-local addresses of 0.6.0 fail no plain check.
+        // Like those settings, leftover link-local addresses fail no plain check.
         if should_repair && let Some(object) = LinkLocalAddressesObject::new_if_needed(ctx)? {
             let kind = ObjectKind::Rules;
             let object = Box::new(object);

@@ -86,8 +86,7 @@ pub struct DockerNetworkRecord {
 
 impl DockerNetworkRecord {
     /// Returns the `attach_args` of the Docker network that netpipe creates for a network without a
-    /// tenant or NAT. The redundant option is its mark, because 0.6.0 cannot remove a record with
-    /// unknown fields.
+    /// tenant or NAT. The redundant option is its mark.
     pub fn attach_args_for_unmanaged_mirror(network: &NetworkName) -> Vec<String> {
         vec![format!("net:{network}"), format!("--network={network}")]
     }

@@ -23,7 +23,7 @@ pub struct FabricRecord {
     pub transport: FabricTransport,
     /// The transport's UDP port. `None` for GRE.
     pub port: Option<u16>,
-    /// The generation at which a command chose the transport. `None` in a record that 0.6.0 wrote.
+    /// The generation at which a command chose the transport. `None` in an old record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transport_chosen: Option<u64>,
     /// The TCP port of the controllers. The store's Raft members use the next two ports, for
@@ -74,7 +74,7 @@ impl FabricRecord {
         self.transport_chosen = other.transport_chosen;
     }
 
-    /// Returns `false` for VXLAN that no command is known to have named: it was 0.6.0's default.
+    /// Returns `false` for VXLAN that no command is known to have named: it once was the default.
     pub fn is_transport_confirmed(&self) -> bool {
         self.transport != FabricTransport::Vxlan || self.transport_chosen.is_some()
     }

@@ -64,8 +64,7 @@ pub struct TunnelRecord {
     pub mac: Option<Mac>,
     /// The largest packet that the tunnel is meant to carry.
     pub mtu: u32,
-    /// Whether the user chose the MTU. Releases up to 0.6.0 did not record this, so their tunnels
-    /// keep their MTU.
+    /// Whether the user chose the MTU. `None` in an old record, whose tunnel keeps its MTU.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
     /// The MTU of the tunnel's link, if `mtu` would lower a bridge that must keep its own.
@@ -105,7 +104,7 @@ pub struct TunnelRecord {
     /// The hosts of the shared store that are remote hosts, or that will be when they return.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub hosts: Vec<TunnelHost>,
-    /// How the tunnel reaches its remote hosts. Releases up to 0.6.0 did not record this.
+    /// How the tunnel reaches its remote hosts. Empty in an old record.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub paths: Vec<PeerPath>,
     /// Whether the tunnel is being removed. After a crash, the removal is finished.

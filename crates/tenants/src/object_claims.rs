@@ -27,7 +27,7 @@ use netpipe_sys::lock::{self, FileLock};
 /// Takes the host-wide lock on changing who uses a network, bridge or tunnel. Take it before the
 /// locks of targets, tunnels and bridges.
 pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
-    // 0.6.0 takes the lock under this name.
+    // 0.7.0 takes the lock under this name.
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 

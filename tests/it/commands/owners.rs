@@ -29,7 +29,7 @@ fn without(host: &Host, part: &str) {
 }
 
 #[test]
-fn only_a_repair_or_a_rollback_repeats_the_migration() {
+fn only_a_repair_or_an_old_marker_repeats_the_migration() {
     let host = Host::new();
     host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     let entry = "/netpipe/v1/addresses/br0@/10.0.0.1/h1/br0";

@@ -224,7 +224,7 @@ impl FabricMembership {
             self.assign_free_wireguard_port_if_taken();
         }
         if fabric.transport == FabricTransport::Wireguard {
-            // A manager with 0.6.0 drops the field when it rewrites the record.
+            // A restored record may name an earlier choice, which a second restore could outdate.
             self.fabric.transport_chosen = fabric.transport_chosen.max(known_choice);
             self.fixed.link = None;
         }
@@ -462,7 +462,8 @@ mod tests {
             // A restore brings an earlier record back.
             (&[(Wireguard, Some(2)), (Vxlan, None)], Wireguard),
             (&[(Wireguard, Some(2)), (Gre, Some(1))], Wireguard),
-            // A manager with 0.6.0 has rewritten the record.
+            (&[(Wireguard, Some(3)), (Wireguard, Some(1)), (Vxlan, Some(2))], Wireguard),
+            // An old record does not say when its transport was chosen.
             (&[(Vxlan, Some(1)), (Wireguard, None)], Wireguard),
             (&[(Wireguard, Some(2)), (Wireguard, None), (Vxlan, None)], Wireguard),
         ] {

@@ -272,7 +272,7 @@ pub fn save_bridge_owner_if_it_exists(ctx: &Context, name: &IfName) -> Result<()
     }
 }
 
-/// Notes the owners of all links in use. This covers the records of releases up to 0.6.0, of a
+/// Notes the owners of all links in use. This covers the records of earlier releases, of a
 /// backup, and of other hosts' networks.
 pub fn save_owners_of_links_in_use(ctx: &Context) -> Result<()> {
     let host_links = links::list(&mut ctx.open_host_netlink()?)?;

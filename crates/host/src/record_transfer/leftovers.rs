@@ -22,7 +22,7 @@ pub struct EvidenceOfLeavingStoreEarlier {
     store: HostInStore,
     /// Missing if the store was down, or the move was killed.
     pub marker: Option<KeyValue>,
-    /// Missing if 0.6.0 has moved the host, or `departures.json` is lost.
+    /// Missing if `departures.json` is lost, or younger than the move.
     remembered: Option<Departure>,
     /// Whether the store is known to have lost nothing from before the departure. Only then does a
     /// missing record prove a deletion.

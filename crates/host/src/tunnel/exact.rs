@@ -269,8 +269,8 @@ fn keep_underlay_interfaces_of_peers(before: &TunnelRecord, after: &mut TunnelRe
     }
 }
 
-/// Keeps the MAC, if the tunnel still needs a MAC and its local address stays the same. Up to 0.6.0, a
-/// tunnel without a bridge got a low MAC, which a bridge would adopt.
+/// Keeps the MAC, if the tunnel still needs a MAC and its local address stays the same. An old
+/// tunnel without a bridge has a low MAC, which a bridge would adopt.
 fn keep_mac(before: &TunnelRecord, after: &mut TunnelRecord) {
     let joins_bridge = after.bridge.is_some() && after.bridge != before.bridge;
     if after.encap.local == before.encap.local && after.mac.is_some() && !joins_bridge {

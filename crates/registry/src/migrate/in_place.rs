@@ -1,5 +1,5 @@
-//! Reads old forms as they are. A host with 0.6.0 keeps such records, and can write them back at any
-//! time, and only Open vSwitch can tell a tunnel's name from a bridge's.
+//! Reads old forms as they are. Readers and the local copy run no steps, and only Open vSwitch can
+//! tell a tunnel's name from a bridge's.
 
 use crate::bridge::BridgeRecord;
 use crate::record::AttachmentRecord;

@@ -2,7 +2,8 @@
 //!
 //! `steps` rewrite the store, once for each host and store. The *marker*, a symbolic link in the
 //! state directory, has the number of finished steps and the store's name. `in_place` reads the old
-//! forms that no step can remove for good.
+//! forms that no step can remove for good. What needs the kernel or an engine is in the modules
+//! `migrate` of the crates `host` and `attach`.
 
 mod carrier;
 mod in_place;
@@ -19,7 +20,7 @@ use steps::STEPS;
 pub use carrier::{BridgeReport, BridgeReports};
 pub(crate) use in_place::{infer_compose_project_and_service, network_sharing_serde};
 
-/// 0.6.0 overwrites this link with the store's name alone, so the steps run again after a rollback.
+/// Up to 0.6.0, this link had the store's name alone, which counts as no finished step.
 const MARKER_FILE: &str = "owners";
 
 /// Runs the steps that this host has not yet finished in the store called `store_name`. Without
@@ -67,7 +68,7 @@ mod tests {
     const ENTRY_KEY: &[u8] = b"/netpipe/v1/addresses/br0@/10.0.0.1/h2/br0";
 
     #[test]
-    fn steps_run_once_and_again_after_a_reset_a_move_or_a_rollback() {
+    fn steps_run_once_and_again_after_a_reset_a_move_or_an_old_marker() {
         let dir = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(dir.path()).unwrap();
         kv.put(BRIDGE_KEY, BRIDGE).unwrap();

@@ -1,6 +1,6 @@
 //! The numbered steps. Each covers the records of all hosts, because other hosts may be idle.
 //!
-//! A step may be killed, repeated, or run by several hosts at once, and 0.6.0 must read its result.
+//! A step may be killed, repeated, or run by several hosts at once, and 0.7.0 must read its result.
 
 use std::collections::HashSet;
 

@@ -179,7 +179,7 @@ fn destination_covers(outer: &OutboundDestination, inner: &OutboundDestination) 
 }
 
 /// The serde format of an attachment's access list in its record. A list that may only narrow is
-/// stored with a leading comma, which 0.6.0 ignores.
+/// stored with a leading comma.
 pub mod record_serde {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 

@@ -140,7 +140,7 @@ impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
 }
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Parses a list that its user cannot correct: one that 0.6.0 has stored, or an
+    /// Parses a list that its user cannot correct: a stored one, or an
     /// image's. Misleading entries, such as `80 from any except db`, are accepted, and ambiguous
     /// ones get the meaning that allows less.
     pub fn parse_lenient(text: &str) -> Result<Self> {

@@ -224,7 +224,7 @@ impl fmt::Display for OutboundDestination {
 impl fmt::Display for DomainPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let star = if self.is_wildcard { "*." } else { "" };
-        // Records mark an exact name's limit with a trailing dot, which 0.6.0 ignores.
+        // Records mark an exact name's limit with a trailing dot.
         let is_marked = f.alternate() && self.excludes_lan && !self.is_wildcard;
         let dot = if is_marked { "." } else { "" };
         write!(f, "{star}{}{dot}", self.name)

@@ -9,6 +9,7 @@ use crate::change_plan::PlannedChange;
 use crate::managed_network::nat::HostNatConfig;
 use netpipe_base::Result;
 use netpipe_context::links;
+use netpipe_host::migrate;
 use netpipe_host::nat_undo::{NatUndoState, OvsGatewayLink};
 use netpipe_host::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::ownership::UnavailableForeignLink;
@@ -36,9 +37,7 @@ pub(super) fn plan_link_up(
 
     let name = &switch.name;
     let known = old_state.ovs_links.get(name).filter(|known| known.index == link.index);
-    // Release 0.6.0 noted only the gateways.
-    let is_gateway = |ip: &IpNetwork| old_state.addresses.contains(&(name.clone(), *ip));
-    if !link.up && (known.is_some() || addresses.iter().any(is_gateway)) {
+    if !link.up && (known.is_some() || migrate::has_nat_gateway(old_state, name, addresses)) {
         return Err(UnavailableForeignLink::Down(name.clone()).to_error());
     }
 
