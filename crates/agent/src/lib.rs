@@ -42,7 +42,7 @@ use netpipe_context::records::STORE_TIMEOUT_AT_BOOT;
 use netpipe_context::{HostGlobalOptions, ResolvedHostOptions, StoreAccessMode};
 use netpipe_plugins::docker::{DockerCleanupTask, server};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{process, watchdog};
+use netpipe_sys::{process, procfile, watchdog};
 use status::AgentReporter;
 use work::AgentSharedResources;
 
@@ -61,6 +61,8 @@ pub fn run_agent(
     dns_mode: dns::DnsServerMode,
 ) -> Result<()> {
     let watchdog_pings = watchdog::start_systemd_pings_and_hang_killer();
+    // A container's leases and its discovery port each need about ten file descriptors.
+    procfile::raise_fd_limit();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;

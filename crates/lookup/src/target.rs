@@ -6,12 +6,10 @@
 //! `from_engine_netns_path_or_pid` and `find_by_netns_cookie` do without the engine, which may itself be waiting for
 //! netpipe.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
 use crate::net_admin::ContainerProcessSelector;
@@ -254,7 +252,7 @@ impl ResolvedTarget {
     }
 
     /// Returns the file that names the namespace, if there is one.
-    fn netns_path(&self) -> Option<PathBuf> {
+    pub fn netns_path(&self) -> Option<PathBuf> {
         self.sandbox.as_ref().unwrap_or(&self.target).netns_path()
     }
 
@@ -282,14 +280,12 @@ impl ResolvedTarget {
     }
 
     /// Returns a descriptor to poll for the target's end. It watches the target's process if there
-    /// is one, and otherwise the directory of its namespace file.
-    pub fn open_pollable_exit_watch(&self) -> std::io::Result<TargetExitWatch> {
-        if let Some(process) = &self.process {
-            return watch::open_pidfd(process.pid()).map(TargetExitWatch::Process);
+    /// is one, and otherwise its namespace file.
+    pub fn open_pollable_exit_watch(&self) -> std::io::Result<OwnedFd> {
+        match self.pid() {
+            Some(pid) => watch::open_pidfd(pid),
+            None => watch::open_netns_file_watch(self.netns_path().unwrap_or_default()),
         }
-        let path = self.netns_path().unwrap_or_default();
-        let directory = path.parent().unwrap_or(Path::new("/"));
-        watch::open_directory_watch(directory).map(TargetExitWatch::Name)
     }
 
     /// Fails if the target's process has exited. Unlike `still_has_same_netns`, does not check a
@@ -311,34 +307,6 @@ pub struct ContainerWaitOptions {
     /// How long to wait for a container to start, or `None` to not wait.
     pub timeout: Option<Duration>,
     pub interrupt: Interrupt,
-}
-
-/// A file descriptor that becomes readable when a target may have ended.
-pub enum TargetExitWatch {
-    /// A pidfd of the target's process.
-    Process(OwnedFd),
-    /// A watch on the directory of the target's namespace file.
-    Name(Inotify),
-}
-
-impl TargetExitWatch {
-    /// Drains a directory watch, so that it blocks again after a change that did not end the
-    /// target.
-    pub fn discard_events(&self) {
-        match self {
-            Self::Process(_) => {}
-            Self::Name(watch) => watch::discard_inotify_events(watch),
-        }
-    }
-}
-
-impl AsFd for TargetExitWatch {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Process(process) => process.as_fd(),
-            Self::Name(watch) => watch.as_fd(),
-        }
-    }
 }
 
 /// Returns the target under the canonical name that records and locks use.

@@ -126,11 +126,20 @@ fn find_cached_file<'d, T>(
 
 const SETTING_CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
+/// The kernel's default for the hard limit on open files (`INR_OPEN_MAX` in linux/fs.h), which stays
+/// in force without systemd. The leases of 300 containers can need more.
+const KERNEL_HARD_FD_LIMIT: u64 = 4096;
+const SYSTEMD_HARD_FD_LIMIT: u64 = 524_288;
+
+/// Raises the soft limit on open files to the hard limit, and returns the resulting limit. First
+/// replaces the kernel's default hard limit with systemd's, which needs `CAP_SYS_RESOURCE`.
 pub fn raise_fd_limit() -> u64 {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
-    let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
-    if raised { hard } else { soft }
+    let set_limit = |limit| setrlimit(Resource::RLIMIT_NOFILE, limit, limit).is_ok();
+    if hard == KERNEL_HARD_FD_LIMIT && set_limit(SYSTEMD_HARD_FD_LIMIT) {
+        return SYSTEMD_HARD_FD_LIMIT;
+    }
+    if set_limit(hard) { hard } else { soft }
 }
 
 impl OpenFileCache {

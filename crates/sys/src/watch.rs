@@ -1,10 +1,15 @@
 //! File descriptors that become readable when a process exits (pidfd_open(2)), a directory changes
-//! (inotify(7)) or the clock is set (timerfd_create(2)), and the async runtime that waits for them.
+//! (inotify(7)), a namespace loses its name or the clock is set (timerfd_create(2)), and the async
+//! runtime that waits for them.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::Path;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
@@ -12,6 +17,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Builder, Runtime};
 
+use crate::netns::inode_at_path;
 use netpipe_base::{Result, ResultExt as _};
 
 /// Opens a pidfd, which becomes readable when the process exits. The caller must ensure that `pid`
@@ -34,11 +40,35 @@ pub const DIRECTORY_CHANGE_MASK: AddWatchFlags = AddWatchFlags::IN_DELETE
     .union(AddWatchFlags::IN_ATTRIB);
 
 /// Opens an inotify watch that becomes readable when an entry of the directory is created, deleted,
-/// renamed or modified. Call [`discard_inotify_events`] before waiting for the next change.
+/// renamed or modified. Call [`discard_events`] before waiting for the next change.
+///
+/// Each call takes one of the user's inotify instances, of which there are 128 by default
+/// (`max_user_instances` in inotify(7)).
 pub fn open_directory_watch(path: &Path) -> io::Result<Inotify> {
     let watch = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
     watch.add_watch(path, DIRECTORY_CHANGE_MASK)?;
     Ok(watch)
+}
+
+/// Opens a descriptor that becomes readable when the namespace file at `path` may have been removed
+/// or replaced. A mount, which engines and `ip netns` create, takes a thread and no inotify instance.
+pub fn open_netns_file_watch(path: PathBuf) -> io::Result<OwnedFd> {
+    // A path through /proc may lead to a mount that is not in this process's table.
+    if path.is_symlink() || path.starts_with("/proc") {
+        return Ok(open_directory_watch(path.parent().unwrap_or(&path))?.into());
+    }
+
+    let mounts = File::open("/proc/self/mountinfo")?;
+    let inode = inode_at_path(&path);
+    let (reader, mut writer) = UnixStream::pair()?;
+    reader.set_nonblocking(true)?;
+    // The mount table is always readable, and reports a change as POLLPRI (proc_pid_mounts(5)).
+    std::thread::Builder::new().spawn(move || {
+        while inode_at_path(&path) == inode || writer.write(&[0]).is_ok() {
+            let _ = poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE);
+        }
+    })?;
+    Ok(reader.into())
 }
 
 /// Opens a timer that becomes readable when the wall clock is set.
@@ -65,6 +95,14 @@ pub fn register_async_fd<T: AsFd + AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
     async_fd.map_err(io::Error::from)
 }
 
-pub fn discard_inotify_events(watch: &Inotify) {
-    while watch.read_events().is_ok_and(|events| !events.is_empty()) {}
+/// Reads all that is queued in a nonblocking descriptor. Returns whether more can come, which is not
+/// so for a pidfd, or a socket whose peer is closed.
+pub fn discard_events(watch: impl AsFd) -> bool {
+    loop {
+        // inotify needs room for an event with the longest file name.
+        match nix::unistd::read(&watch, &mut [0; 1024]) {
+            Ok(1..) => {}
+            result => return result == Err(Errno::EAGAIN),
+        }
+    }
 }

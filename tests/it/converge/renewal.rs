@@ -3,10 +3,11 @@
 use nix::sys::signal::Signal;
 
 use super::agent::Agent;
-use super::{Leased, holder, until_sh};
+use super::{Leased, holder, host_end, until_sh};
+use crate::checkout;
 use crate::dhcp::server::{
-    DhcpLan, NAK, NO_RENEWAL_WARNING, RELEASE, REQUEST, ScriptedDhcpServer, encode_option,
-    fixed_lease_responder, valid_lease_options,
+    DhcpLan, LoggingProcess, NAK, NO_RENEWAL_WARNING, RELEASE, REQUEST, ScriptedDhcpServer,
+    encode_option, fixed_lease_responder, valid_lease_options,
 };
 use crate::support::Host;
 use crate::support::poll::until;
@@ -117,4 +118,41 @@ fn without_an_agent_attach_warns_and_list_shows_the_expired_lease() {
         let has_expired = list.contains("10.9.0.70/24(expired)");
         has_expired.ok_or(list)
     });
+}
+
+/// Root has 128 inotify instances by default.
+#[test]
+fn leases_share_one_inotify_instance_and_each_ends_with_its_namespace_file() {
+    let lan = DhcpLan::new();
+    let host = &lan.host;
+    let _server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.60,120");
+    let agent = Agent::start_settled_with(host, &[("NETPIPE_LOG", "netpipe=info")]);
+    let count_instances = || host.sh(&format!("ls -l /proc/{}/fd | grep -c inotify", agent.pid()));
+    let instances = count_instances();
+
+    host.sh("ip netns add red; ip netns add green");
+    for name in ["blue", "red", "green"] {
+        lan.netpipe(&format!("attach netns:{name} br0 dhcp")).status(0);
+        until("no renewer", || agent.count_log_lines(&format!("holding: netns:{name} ")) == 1);
+    }
+    assert_eq!(count_instances(), instances);
+
+    // A renewer keeps its namespace alive, and with it the host's end of the link.
+    let red_end = host_end(host, "netns:red");
+    host.sh("ip netns del red");
+    until_sh(host, &format!("! ip link show {red_end}"));
+    host.sh("ip netns exec green grep -q '^[0-9a-f]' /proc/net/packet");
+}
+
+/// A lease needs more than ten files, and without systemd a process may open 1,024 or at most 4,096.
+#[test]
+fn agent_raises_the_kernels_default_limit_on_open_files() {
+    let host = Host::new();
+    let may_raise =
+        host.try_sh("prlimit --nofile=4096 prlimit --nofile=524288 true").code() == Some(0);
+    let limit = if may_raise { 524_288 } else { 4096 };
+
+    let words = ["--nofile=1024:4096", checkout::netpipe_binary(), "agent"];
+    let agent = LoggingProcess::start(host.command_as("prlimit", words));
+    until_sh(&host, &format!("grep 'open files  *{limit} ' /proc/{}/limits", agent.pid()));
 }

@@ -243,6 +243,22 @@ fn renewer_releases_the_lease_and_exits_when_its_target_is_removed() {
     drop(srv);
 }
 
+/// Without the agent, each container has a renewer, and root has 128 inotify instances by default.
+#[test]
+fn renewer_of_a_mounted_namespace_needs_no_inotify_instance() {
+    let lan = DhcpLan::new();
+    let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.60,120");
+    lan.host.sh("ip netns add red");
+    let held = lan.spawn_netpipe("attach netns:red br0 dhcp --hold");
+    held.wait_for_line("holding");
+    lan.host.sh(&format!("! ls -l /proc/{}/fd | grep inotify", held.pid()));
+
+    lan.host.sh("ip netns add green && ip netns del green && ip netns del red");
+    held.wait_for_line("ended: netns:red eth1: its target no longer exists");
+    held.assert_exits_with(0);
+    server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.");
+}
+
 #[test]
 fn background_renewer_renews_until_detach() {
     let lan = DhcpLan::new();

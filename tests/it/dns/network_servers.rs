@@ -2,8 +2,10 @@
 
 use super::tenants::{A, build_query, query_udp};
 use super::{NXDOMAIN, SERVFAIL, Scene, start_dnsmasq, start_dnsmasq_in};
+use crate::checkout;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Container, needs};
+use crate::support::{Container, Host, needs};
 
 #[track_caller]
 fn await_answer(client: &Container, name: &str, wanted: &str) {
@@ -59,4 +61,31 @@ fn tenant_resolves_external_names_through_its_networks_dns_servers() {
 
     host.netpipe("network add shop --tenant shop --no-exit --exact").status(0);
     await_answer(&app, "far.test", "192.0.2.1");
+}
+
+/// Each starting container has a process that waits for the engine to write its resolv.conf.
+#[test]
+fn the_hook_lists_them_although_no_inotify_instance_is_left() {
+    let host = Host::new();
+    let file = host.directory().join("resolv.conf");
+    std::fs::write(&file, "").unwrap();
+    let edit = serde_json::json!({
+        "file": file, "network_servers": ["192.0.2.53"], "engines": "DockersServer",
+    });
+    // The limit is that of the new user namespace.
+    let script = r#"echo 0 >/proc/sys/user/max_inotify_instances && exec "$0" hook --listing="$1""#;
+    let words =
+        ["--map-root-user", "sh", "-c", script, checkout::netpipe_binary(), &edit.to_string()];
+    let hook = LoggingProcess::start(host.command_as("unshare", words));
+    until("the hook does not wait", || {
+        host.try_sh(&format!(
+            "grep -x netpipe /proc/{0}/comm && grep '^State:.[SZ]' /proc/{0}/status",
+            hook.pid()
+        ))
+        .into_result()
+    });
+
+    std::fs::write(&file, "nameserver 127.0.0.11\n").unwrap();
+    hook.assert_exits_with(0);
+    assert!(std::fs::read_to_string(file).unwrap().contains("nameserver 192.0.2.53"));
 }

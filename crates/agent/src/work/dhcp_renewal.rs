@@ -3,8 +3,12 @@
 //!
 //! A thread takes its timers from the attachment's record, so the agent may stop and start at any
 //! moment. When the record changes, as after the container's restart, the thread is replaced.
+//!
+//! The threads share the agent's inotify instance: a change of a namespace file queues the lease
+//! check, which wakes the thread.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
@@ -22,10 +26,9 @@ use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_lookup::ResolvedTarget;
-use netpipe_reconcile::ObjectId;
+use netpipe_reconcile::{ObjectId, WatchKey};
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_sys::procfile;
 
 /// The delay before restarting a failed thread, because a DHCP server may keep sending an unusable
 /// reply.
@@ -41,8 +44,9 @@ pub struct DhcpRenewerThreads {
 struct RenewerThread {
     /// The attachment record with which the thread was started.
     record: AttachmentRecord,
-    /// One end of a socket pair. The thread stops when it sees this end close.
-    _stop: UnixStream,
+    /// One end of a socket pair. A byte makes the thread check its target, and the thread stops
+    /// when it sees this end close.
+    socket: UnixStream,
     /// Receives the thread's startup result, and disconnects once the thread has exited.
     alive: mpsc::Receiver<Result<()>>,
 }
@@ -94,6 +98,7 @@ pub(super) fn start_or_stop_renewer(
     // The attachment is gone, or has no lease to renew. Returning drops `previous`, which stops its
     // thread.
     let Some(record) = record.filter(|record| record.leasing.needs_periodic_dhcp_renewal()) else {
+        shared.inbox.unsubscribe(&WorkKey::Leases(id.clone()));
         return Ok(WorkOutcome::Done);
     };
 
@@ -112,6 +117,12 @@ pub(super) fn start_or_stop_renewer(
     {
         let thread = spawn_renewer_thread(shared, id, resolved_target, record)?;
         threads().insert(id.clone(), Some(thread));
+    }
+
+    // Wake a new thread too, because its namespace file may have gone before the subscription. The
+    // write fails only if the thread has ended, or has wakeups to read.
+    if let Some(Some(thread)) = threads().get_mut(id) {
+        let _ = thread.socket.write(&[0]);
     }
     Ok(WorkOutcome::Done)
 }
@@ -188,11 +199,10 @@ fn spawn_renewer_thread(
     resolved_target: ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<RenewerThread> {
-    // Each renewer thread needs about ten file descriptors.
-    procfile::raise_fd_limit();
     let context = || "cannot start a thread for the leases".to_owned();
-    let (stop_socket, thread_stop_socket) = UnixStream::pair().or_fail_with(context)?;
-    thread_stop_socket.set_nonblocking(true).or_fail_with(context)?;
+    let (socket, thread_socket) = UnixStream::pair().or_fail_with(context)?;
+    socket.set_nonblocking(true).or_fail_with(context)?;
+    thread_socket.set_nonblocking(true).or_fail_with(context)?;
     let (startup_tx, startup_rx) = mpsc::channel();
 
     let settings = shared.settings.clone();
@@ -200,13 +210,16 @@ fn spawn_renewer_thread(
     let inbox = shared.inbox.clone();
     let reporter = shared.reporter.clone();
     let key = WorkKey::Leases(id.clone());
+    let netns_file = resolved_target.netns_path().filter(|_| resolved_target.pid().is_none());
+    shared.subscribe_key_to_topics(key.clone(), Vec::from_iter(netns_file.map(WatchKey::File)));
+
     let thread_record = record.clone();
     let renew = move || {
         let owner = thread_record.owner.clone();
         let opened = settings.build_context(StoreAccessMode::RESTORE, interrupt).and_then(|ctx| {
             let renewer = LeaseRenewer::start(
                 &ctx,
-                RenewerMode::Agent(thread_stop_socket),
+                RenewerMode::Agent(thread_socket),
                 resolved_target,
                 thread_record,
             )?;
@@ -232,5 +245,5 @@ fn spawn_renewer_thread(
     std::thread::Builder::new().spawn(renew).or_fail_with(context)?;
     let startup_result = startup_rx.recv().map_err(|_| Error::failed(context()))?;
     startup_result?;
-    Ok(RenewerThread { record: record.clone(), _stop: stop_socket, alive: startup_rx })
+    Ok(RenewerThread { record: record.clone(), socket, alive: startup_rx })
 }

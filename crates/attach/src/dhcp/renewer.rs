@@ -5,8 +5,7 @@
 //! may run for months, during which the store can go down or move, as when the host joins a fabric.
 //! So the store is opened afresh for each change.
 
-use std::io::{self, Read};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -24,7 +23,6 @@ use netpipe_exec::dhcp::{
     build_dhcp4_client_config, build_dhcp6_client_config, lease_to_dhcp4_binding,
     lease_to_dhcp6_binding,
 };
-use netpipe_lookup::target::TargetExitWatch;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::lease::dhcp_client_identity;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
@@ -33,7 +31,7 @@ use netpipe_spec::Target;
 use netpipe_sys::dhcp::renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse};
 use netpipe_sys::link_monitor::LinkMonitor;
-use netpipe_sys::{link, slaac};
+use netpipe_sys::{link, slaac, watch};
 
 /// How long to wait for the link-local address that DHCPv6 requests are sent from.
 const LINK_LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +55,8 @@ pub enum RenewerMode {
     Process,
     /// A thread of the agent. The thread exits when the other end of this nonblocking socket is
     /// closed, and then keeps the leases for the next agent. It may release them when the target
-    /// ends.
+    /// ends. The agent watches the target's namespace file, and writes to the socket when that may
+    /// have changed.
     Agent(UnixStream),
 }
 
@@ -74,8 +73,8 @@ pub struct LeaseRenewer {
     /// The interface index of the attachment's link in the target.
     link_index: u32,
     dhcp_client: DhcpRenewalClient,
-    /// Becomes readable when the target may have ended.
-    exit_watch: TargetExitWatch,
+    /// Becomes readable when the target may have ended. `None` if the agent watches the target.
+    exit_watch: Option<OwnedFd>,
     /// Becomes readable when a link in the target changes.
     link_monitor: LinkMonitor,
 }
@@ -88,7 +87,10 @@ impl LeaseRenewer {
         record: AttachmentRecord,
     ) -> Result<Self> {
         let error_message = || format!("cannot watch `{}`", record.owner.target);
-        let exit_watch = resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?;
+        let exit_watch = match (&mode, resolved_target.pid()) {
+            (RenewerMode::Agent(_), None) => None,
+            _ => Some(resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?),
+        };
         let ifname = &record.owner.ifname;
         let link_monitor = resolved_target
             .netns
@@ -166,10 +168,10 @@ impl LeaseRenewer {
     fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
         // The DHCP client wakes up when one of these file descriptors is readable, and then reports
         // `Woken`.
-        let mut watched_fds: Vec<BorrowedFd<'_>> =
-            vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
-        if let RenewerMode::Agent(stop_socket) = &self.mode {
-            watched_fds.push(stop_socket.as_fd());
+        let mut watched_fds = vec![self.link_monitor.as_fd()];
+        watched_fds.extend(self.exit_watch.as_ref().map(OwnedFd::as_fd));
+        if let RenewerMode::Agent(agent_socket) = &self.mode {
+            watched_fds.push(agent_socket.as_fd());
         }
 
         let netns = &self.resolved_target.netns;
@@ -201,7 +203,12 @@ impl LeaseRenewer {
     }
 
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<NextStep> {
-        self.exit_watch.discard_events();
+        // Discard the events before the checks, so that a later one wakes the renewer again.
+        if let Some(exit_watch) = &self.exit_watch {
+            watch::discard_events(exit_watch);
+        }
+        let has_agent_hung_up =
+            matches!(&self.mode, RenewerMode::Agent(socket) if !watch::discard_events(socket));
         let error_message = || "cannot list the links of the target".to_owned();
         self.link_monitor.discard_pending_events().or_fail_with(error_message)?;
 
@@ -212,13 +219,11 @@ impl LeaseRenewer {
                 return Ok(NextStep::Exit(RenewerExitReason::Gone));
             };
             self.exit_watch =
-                resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?;
+                Some(resolved_target.open_pollable_exit_watch().or_fail_with(error_message)?);
             self.resolved_target = resolved_target;
         }
 
-        if let RenewerMode::Agent(stop) = &mut self.mode
-            && has_agent_hung_up(stop)
-        {
+        if has_agent_hung_up {
             return Ok(NextStep::Exit(RenewerExitReason::Stopped));
         }
 
@@ -448,13 +453,6 @@ fn unexpired_leases(
     kind: LeaseKind,
 ) -> impl Iterator<Item = &AddressLease> {
     record.leasing.leases_of_kind(kind).filter(|lease| !lease.is_expired(unix_now_secs()))
-}
-
-/// Returns whether the agent has closed its end of the nonblocking socket `stop`. Any result other
-/// than `WouldBlock` counts.
-fn has_agent_hung_up(stop: &mut UnixStream) -> bool {
-    let result = stop.read(&mut [0]);
-    !result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 /// Runs `work` with a freshly opened shared store, or with the local copy while the store is

@@ -32,6 +32,9 @@ use netpipe_sys::{process, watch};
 /// How long to wait for the engine to connect a container and write its resolv.conf.
 const RESOLV_CONF_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How often the resolv.conf is read if its directory cannot be watched.
+const RESOLV_CONF_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The host files from which engines copy a container's DNS servers.
 const HOST_RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
@@ -322,16 +325,19 @@ impl PrependAgentNameserverEdit {
 
     pub fn wait_and_apply(&self) -> io::Result<()> {
         let deadline = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
+        // Many containers that start at once can use up the inotify instances.
         let directory_watch =
-            watch::open_directory_watch(self.file.parent().unwrap_or(&self.file))?;
+            watch::open_directory_watch(self.file.parent().unwrap_or(&self.file)).ok();
 
         while Instant::now() < deadline {
             // Discard old events before each check, so that the wait ends only on a later change.
-            watch::discard_inotify_events(&directory_watch);
+            let watched = directory_watch.as_ref().map(AsFd::as_fd);
+            let is_watched = watched.is_some_and(watch::discard_events);
+            let until =
+                if is_watched { deadline } else { Instant::now() + RESOLV_CONF_POLL_INTERVAL };
             match self.apply_if_file_ready() {
                 Ok(false) => {
-                    Interrupt::default()
-                        .wait_any_readable(&[directory_watch.as_fd()], Some(deadline))?;
+                    Interrupt::default().wait_any_readable(watched.as_slice(), Some(until))?;
                 }
                 // The container has been removed.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
