@@ -228,6 +228,43 @@ fn queries_wait_for_the_next_dns_server_and_undo_restores_dockers_dns() {
     machine.assert_no_failed_units();
 }
 
+/// Fedora's SELinux policy keeps netfilter sockets from systemd. Here they are removed from its store.
+#[test]
+fn queries_wait_for_the_next_dns_server_although_systemd_has_no_netfilter_socket() {
+    let machine = with_a_container();
+    machine.sh("netpipe bridge add br3 --address 10.3.0.1/24; ip netns add db
+        netpipe attach netns:db br3 10.3.0.5/24");
+    // Each client sends one query.
+    let ask_web = "docker exec web nslookup -type=a -timeout=90 -retry=1 web.netpipe.internal | grep 'Address: 10.2.0.'";
+    let ask_db = "ip netns exec db timeout 90 bash -c 'exec 3<>/dev/udp/10.3.0.1/53
+        printf \"np\\0\\0\\0\\1\\0\\0\\0\\0\\0\\0\\2db\\0\\0\\1\\0\\1\" >&3; head -c2 <&3' | grep np";
+    machine.until(&format!("{ask_web}; {ask_db}"));
+
+    // A table's socket is `+h` on the host, and `+cCOOKIE/` in a container.
+    let tables = r"systemd-analyze fdstore netpipe-dns | grep -oP '^\+(h|c\w+/)(?= )'";
+    assert_eq!(machine.sh(tables).lines().count(), 2);
+    let pid = machine.sh("systemctl show -P MainPID netpipe-dns");
+    machine.sh(&format!(
+        "for name in $({tables}); do
+            NOTIFY_SOCKET=/run/systemd/notify systemd-notify --pid={pid} FDSTOREREMOVE=1 FDNAME=$name
+        done"
+    ));
+    machine.until(&format!("! {tables}"));
+
+    machine.sh(&format!(
+        "kill -STOP {pid}
+        {ask_web} & first=$!
+        {ask_db} & second=$!
+        web=$(docker inspect -f '{{{{.State.Pid}}}}' web)
+        until [[ ! -e /proc/{pid} ]] || {{
+            ss -Hlun sport 61053 | grep -q '^UNCONN *[1-9]' &&
+                nsenter -n -t $web ss -Hlun sport 61053 | grep -q '^UNCONN *[1-9]'
+        }}; do :; done
+        kill -KILL {pid} || true; wait $first; wait $second"
+    ));
+    assert_eq!(machine.until(tables).lines().count(), 2);
+}
+
 #[test]
 fn names_resolve_after_a_change_of_the_systemd_target() {
     let machine = with_a_container();

@@ -212,6 +212,11 @@ enum StoreAction {
 
 /// Asks systemd to store or remove the descriptors called `name`. Does nothing without a
 /// notification socket, and ignores failure.
+///
+/// A message must have at most one descriptor. If a security module keeps one from systemd, as
+/// Fedora's SELinux policy does with netfilter sockets, the kernel sets `MSG_CTRUNC`
+/// (`scm_detach_fds` in net/core/scm.c), and systemd ignores the whole message
+/// (src/shared/notify-recv.c).
 fn send_fdstore_notification(action: StoreAction, name: &str, fds: &[RawFd]) {
     let Some(notify_path) = env::var_os("NOTIFY_SOCKET") else {
         return;
