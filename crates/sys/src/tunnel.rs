@@ -12,7 +12,7 @@
 //! hand, because the rtnetlink crate's builders lack some attributes and add unwanted ones.
 
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -126,9 +126,6 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
     if let Some(mac) = tunnel.mac {
         builder = builder.address(mac.0.to_vec());
     }
-    if let Some(netns) = tunnel.netns {
-        builder = builder.setns_by_fd(netns.as_raw_fd());
-    }
 
     let mut info_data = encode_info_data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
@@ -137,7 +134,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
 
     let mut message: LinkMessage = builder.build();
     message.attributes.push(build_link_info(tunnel.encap, info_data));
-    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
+    link::new_link::create(netlink, message, tunnel.netns)
 }
 
 /// Changes a tunnel's remote address, and keeps its other settings. For GRE, the other settings are
@@ -151,6 +148,7 @@ pub fn set_remote_ip(
 
     let mut data = AttributeWriter::default();
     // VXLAN and Geneve keep the settings that a message omits, so they get just the new address.
+    // Only Geneve's MTU is reset (`geneve_changelink` in drivers/net/geneve.c).
     match encap.kind {
         TunnelKind::Vxlan => {
             put_ip_attribute(&mut data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);

@@ -5,12 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_core_for_wireguard::{Emitable as _, NlasIterator, Parseable as _};
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as AllowedIpAttribute,
     WireguardAttribute as Attribute, WireguardCmd, WireguardPeer,
@@ -19,6 +18,7 @@ use netlink_packet_wireguard::{
 use nix::errno::Errno;
 use rtnetlink::LinkWireguard;
 
+use crate::link::new_link;
 use crate::netlink::generic::{GENLMSGHDR_BYTES, open_socket_and_resolve_family};
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 use netpipe_spec::{HexBytes32, IfName};
@@ -64,9 +64,7 @@ pub fn add_link_in_other_netns(
     mtu: u32,
     netns: BorrowedFd<'_>,
 ) -> KernelResult<()> {
-    let builder = LinkWireguard::new(name.as_str()).mtu(mtu);
-    let message = builder.setns_by_fd(netns.as_raw_fd()).build();
-    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
+    new_link::create(netlink, LinkWireguard::new(name.as_str()).mtu(mtu).build(), Some(netns))
 }
 
 /// Reads the configuration of a WireGuard link in the calling thread's namespace.

@@ -7,7 +7,7 @@ mod apply;
 mod apply_served;
 mod attach;
 mod backup;
-mod batch;
+pub mod batch;
 mod bridge;
 mod bridge_record;
 mod check_repair;

@@ -3,9 +3,10 @@
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
+/// The host has an `eth1`, which is also the name of the container's interface.
 fn container_and_nic(host: &Host) {
     host.add_container("blue");
-    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
+    host.sh("ip link add nic0 type veth peer name eth1 && ip link set nic0 up");
 }
 
 fn detach(host: &Host) {

@@ -7,6 +7,7 @@ mod deletion;
 mod dhcp;
 mod docker_parent;
 mod dummy;
+mod entry_points;
 mod faults;
 mod first_apply;
 mod graph;

@@ -158,9 +158,8 @@ pub fn gre_to_peer_host_ifname(host_number: u16) -> IfName {
 
 /// Returns the name of the hub's link on which a fabric's hosts probe each other.
 ///
-/// The name differs from the routers' link names, because with GRE or WireGuard those links are
-/// created from the hub's namespace. Older kernels reject a name that is in use in the requesting
-/// namespace (`__rtnl_newlink`).
+/// The name differs from the routers' link names, because a GRE link is created in the hub's
+/// namespace before it moves.
 pub fn hub_probe_ifname() -> IfName {
     IfName::from_static("npx0")
 }

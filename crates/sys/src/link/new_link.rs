@@ -2,8 +2,7 @@
 //!
 //! A link is created directly in the target's namespace under its final name, with one message to
 //! the host's socket that carries `IFLA_NET_NS_FD`. The kernel looks up the parent in the socket's
-//! namespace, and checks the name in the target's (`rtnl_newlink_create` in
-//! `net/core/rtnetlink.c`).
+//! namespace (`rtnl_newlink_create` in `net/core/rtnetlink.c`).
 //!
 //! The owner mark in the alias takes a second message. If netpipe crashes before that, it
 //! recognises the link by the MAC that it has chosen, or else by an interface group that is derived
@@ -25,6 +24,10 @@ use netpipe_spec::{
     IfName, IpoibOptions, Mac, NicSubinterfaceMode, VlanId, VlanProtocol,
     link_creation_group_for_owner_mark,
 };
+
+/// The number of random indexes that `create` tries. Beside 1,000 links in their range, all are
+/// taken less than once in a billion times.
+const MAX_INDEX_ATTEMPTS: u8 = 6;
 
 #[derive(Debug, Clone, Copy)]
 pub struct NewLinkParams<'a> {
@@ -56,11 +59,38 @@ impl NewLinkParams<'_> {
         if let Some(mark) = self.future_owner_mark {
             builder = builder.link_group(link_creation_group_for_owner_mark(mark));
         }
-        if let Some(netns) = self.netns {
-            builder = builder.setns_by_fd(netns.as_raw_fd());
+
+        create(netlink, builder.build(), self.netns)
+    }
+}
+
+/// Creates a link in `netns`, or else in the socket's namespace.
+///
+/// Before Linux 6.15, the kernel refuses a name that the socket's namespace has, even for a link in
+/// another. If the request has an index, it looks for that instead (`__rtnl_newlink` in
+/// net/core/rtnetlink.c), and the link gets that index. A temporary name would need a second
+/// message, and a crash could come between the two.
+pub(crate) fn create(
+    netlink: &mut NetlinkSocket,
+    mut message: LinkMessage,
+    netns: Option<BorrowedFd<'_>>,
+) -> KernelResult<()> {
+    message.attributes.extend(netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd())));
+    let mut attempts_left = if netns.is_some() { MAX_INDEX_ATTEMPTS } else { 0 };
+    loop {
+        let result = netlink.create_object(&RouteNetlinkMessage::NewLink(message.clone()));
+        // An index is refused with EEXIST if the socket's namespace has it, and with EBUSY if
+        // `netns` has it.
+        let may_collide = result.as_ref().is_err_and(|error| {
+            error.is_already_exists() || (error.errno == libc::EBUSY && message.header.index != 0)
+        });
+        if !may_collide || attempts_left == 0 {
+            return result;
         }
 
-        netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
+        attempts_left -= 1;
+        // IPv6 multicast routing has only 16 bits for an index (`mif6ctl` in linux/mroute6.h).
+        message.header.index = fastrand::u16(1 << 15..).into();
     }
 }
 
@@ -230,14 +260,12 @@ pub fn add_ipoib(
         info.put(libc::IFLA_INFO_DATA, &data.0);
     }
 
-    let netns = link.netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd()));
     let mut message = LinkMessage::default();
-    message.attributes.extend(netns);
     message.attributes.extend(link.mtu.map(LinkAttribute::Mtu));
     message.attributes.extend([
         LinkAttribute::Link(parent),
         LinkAttribute::IfName(link.name.to_string()),
         LinkAttribute::Other(DefaultNla::new(libc::IFLA_LINKINFO, info.0)),
     ]);
-    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
+    create(netlink, message, link.netns)
 }
