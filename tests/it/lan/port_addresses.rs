@@ -1,6 +1,6 @@
 //! Addresses that a port lacks after a boot, or gets while it is a port.
 
-use crate::support::{Host, fixtures};
+use crate::support::{Host, fixtures, poll};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 const LEASE: &str = "192.168.8.2/24 dev eth0 noprefixroute";
@@ -39,6 +39,24 @@ fn the_port_is_added_without_an_address_and_takes_a_late_one() {
 
     host.netpipe("bridge port del br0 eth0").status(0);
     host.sh("ip route | grep '^default via 192.168.7.1 dev eth0'");
+}
+
+#[test]
+fn a_learned_path_mtu_does_not_become_a_route() {
+    let host = bridged("true");
+    host.get_container("gateway").sh("set -e; ip link add far mtu 1300 up type veth peer name end
+        ip link set end up; sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+        ip route add 198.51.100.7 dev far; ip route add 2001:db8:7::7 dev far");
+    for far in ["198.51.100.7", "2001:db8:7::7"] {
+        poll::until("the path MTU is learned", || {
+            let ask = format!("ping -c 1 -W 1 -M do -s 1340 {far}; ip route get {far}");
+            host.sh(&ask).contains("mtu 1300")
+        });
+    }
+
+    host.netpipe(ADD).status(0);
+    let routes = host.sh("ip route; ip -6 route");
+    assert!(!routes.contains("mtu 1300"), "{routes}");
 }
 
 #[test]

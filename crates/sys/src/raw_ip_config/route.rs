@@ -281,7 +281,7 @@ pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec
 }
 
 /// Parses the fixed header of a route message. The destination is a default route until the
-/// attributes are parsed.
+/// attributes are parsed. Returns `None` for a cloned route, which is a learned path MTU or redirect.
 fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
     // The one-byte fields of `struct rtmsg`, which its flags follow.
     let [family, _, source_prefix, tos, table, protocol, scope, kind] = *body.first_chunk::<8>()?;
@@ -290,15 +290,16 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
         libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
+    let flags = parse_u32(body.get(RTM_FLAGS_OFFSET..RTMSG_BYTES)?)?;
 
-    Some(RawRoute {
+    (flags & libc::RTM_F_CLONED == 0).then_some(RawRoute {
         table: table.into(),
         protocol,
         scope,
         kind,
         tos,
         source_prefix,
-        onlink: parse_u32(body.get(RTM_FLAGS_OFFSET..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
+        onlink: flags & RTNH_F_ONLINK != 0,
         // The remaining fields start as those of a default route without a gateway, with the metric
         // 0.
         ..RawRoute::new_connected(IpNetwork::new(unspecified, 0).ok()?, 0)

@@ -344,8 +344,11 @@ pub(super) fn route_address_to_ip(address: &RouteAddress) -> Option<IpAddr> {
 
 /// Converts a route message's header into a default route without attributes. Returns `None` unless
 /// it is an IPv4 or IPv6 unicast route.
+///
+/// A dump also has the path MTUs and redirects that the kernel has learned, as cloned routes
+/// (`dump_exceptions` in net/ipv4/fib_frontend.c). They expire, and belong to no table.
 fn header_to_route(header: &RouteHeader) -> Option<Route> {
-    if header.kind != RouteType::Unicast {
+    if header.kind != RouteType::Unicast || header.flags.contains(RouteFlags::Cloned) {
         return None;
     }
 

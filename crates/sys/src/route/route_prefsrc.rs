@@ -41,6 +41,10 @@ pub fn list_ipv6_routes_with_prefsrc(
         let RouteNetlinkMessage::NewRoute(route) = reply else {
             continue;
         };
+        if route.header.flags.contains(RouteFlags::Cloned) {
+            continue;
+        }
+
         let key = Some(route_identity_key(&route));
         // Skip routes with a next-hop object. The kernel does not clear their preferred source, so
         // they need no restoring.
