@@ -49,6 +49,20 @@ fn repair_and_the_agent_restore_port_security() {
     assert_secured(&web, &peer);
 }
 
+/// Kernels differ in whether they keep the table, and in whether they hook it again.
+#[test]
+fn a_port_that_has_been_in_another_namespace_is_secured_again() {
+    let Some((host, web, peer)) = scene() else {
+        return;
+    };
+    host.netpipe(format!("{SECURED} --host-ifname end0")).status(0);
+    let _elsewhere = host.add_container("elsewhere");
+    host.sh("set -e; ip link set end0 netns elsewhere; ip -n elsewhere link set end0 netns $$
+        ip link set end0 master br0 up");
+    host.netpipe("check --repair").status(0);
+    assert_secured(&web, &peer);
+}
+
 #[test]
 fn port_security_is_restored_with_the_container_and_removed_with_its_port() {
     let Some((host, mut web, peer)) = scene() else {

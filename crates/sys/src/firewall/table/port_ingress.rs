@@ -84,7 +84,7 @@ impl PortIngressTable<'_> {
         matches!(self.get_table_handle(), Ok(Some(_)))
     }
 
-    /// Returns whether the table is active and has exactly the rules of `chains`.
+    /// Returns whether the table is active on the port, and has exactly the rules of `chains`.
     pub fn has_exact_rules(&self, chains: &[NftChain]) -> KernelResult<bool> {
         let name = self.table_name();
         let expected_comments: Vec<String> =
@@ -96,6 +96,21 @@ impl PortIngressTable<'_> {
             if comments != expected_comments {
                 return Ok(false);
             }
+
+            // When a link goes, Linux 6.12 keeps its chain but never hooks it again
+            // (`nft_netdev_event` in net/netfilter/nft_chain_filter.c).
+            let is_on_port = |chain: AttributeReader<'_>| {
+                Some(
+                    chain.find_nested(NFTA_CHAIN_HOOK)?.find_str(NFTA_HOOK_DEV)?
+                        == self.port_name(),
+                )
+            };
+            for chain in chains.iter().filter(|chain| chain.hook.is_some()) {
+                if table.get_chain(chain.name, &is_on_port)? != Some(true) {
+                    return Ok(false);
+                }
+            }
+
             let flags = table.get_table(&|table| table.find_be32(NFTA_TABLE_FLAGS))?;
             // netpipe sets no table flags, so any flag, such as `dormant`, counts as a difference.
             Ok(flags == Some(0))
