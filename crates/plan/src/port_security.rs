@@ -34,6 +34,10 @@ const IPPROTO_AH: u8 = 51;
 const IPPROTO_ICMPV6: u8 = 58;
 const IPPROTO_DSTOPTS: u8 = 60;
 
+/// The headers that a host skips on its way to the transport header.
+pub(crate) const IPV6_EXTENSION_HEADERS: [u8; 4] =
+    [IPPROTO_HOPOPTS, IPPROTO_ROUTING, IPPROTO_FRAGMENT, IPPROTO_DSTOPTS];
+
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
@@ -286,7 +290,7 @@ fn build_ipv6_extension_header_rules() -> Vec<Vec<NftExpr>> {
 
     // Drop fragments with further extension headers. Those could push the transport header into a
     // later fragment (RFC 7113), and nftables would then mistake the frame's padding for it.
-    for next_header in [IPPROTO_HOPOPTS, IPPROTO_ROUTING, IPPROTO_FRAGMENT, IPPROTO_DSTOPTS] {
+    for next_header in IPV6_EXTENSION_HEADERS {
         rules.push(vec![NftExpr::FragmentOf(next_header), Drop]);
     }
     rules

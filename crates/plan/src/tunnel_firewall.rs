@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::port_security::IPV6_EXTENSION_HEADERS;
 use netpipe_registry::tunnel::{PeerPath, TunnelRecord};
 use netpipe_spec::TunnelKind;
 use netpipe_sys::firewall::L4Protocol::{Tcp, Udp};
@@ -226,6 +227,13 @@ fn build_short_fragment_rules(
         .collect();
 
     let mut rules = Vec::new();
+    if !ports.is_empty() {
+        // Such a header can push the UDP header into a later fragment, and no port would match.
+        rules.extend(IPV6_EXTENSION_HEADERS.map(|header| NftRule {
+            description: "no fragment hides its port",
+            terms: vec![IsFamily(IpFamily::V6), NftExpr::FragmentOf(header), Drop],
+        }));
+    }
     for port in ports {
         let to_port = Port(Udp, Destination, port);
         // A load beyond the packet's end is no match. One rule with an empty mask would do, but nft

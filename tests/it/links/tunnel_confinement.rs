@@ -1,6 +1,13 @@
 //! A tunnel takes packets only from its peers, and sends them only through the interface that led there.
 
 use std::fs;
+use std::net::{Ipv6Addr, SocketAddrV6};
+use std::os::fd::AsRawFd;
+
+use etherparse::PacketBuilder;
+use nix::sys::socket::{
+    self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn6,
+};
 
 use crate::converge::agent::Agent;
 use crate::support::wan::Wan;
@@ -61,6 +68,55 @@ fn vxlan_shuts_out_a_removed_peer() {
         assert_only_peers_are_heard("vxlan wan --vni 70000", false);
         assert_only_peers_are_heard("vxlan wan --vni 7 --port 4790", true);
     }
+}
+
+/// Sends a frame with VNI 7 in two fragments, of which the first ends among the extension headers.
+fn send_with_hidden_port(host: &Host, from: Ipv6Addr, to: Ipv6Addr) {
+    let vxlan = [&[8, 0, 0, 0, 0, 0, 7, 0][..], &[0xff; 6], &[2; 58]].concat();
+    let mut whole = Vec::new();
+    let builder = PacketBuilder::ipv6(from.octets(), to.octets(), 64).udp(4789, 4789);
+    builder.write(&mut whole, &vxlan).unwrap();
+    let (header, udp) = whole.split_at(40);
+
+    let options = |next_header| [next_header, 0, 1, 4, 0, 0, 0, 0];
+    let first = [&[60, 0, 0, 1, 0, 0, 0, 9][..], &options(60)].concat();
+    let second = [&[60, 0, 0, 8, 0, 0, 0, 9][..], &options(17), udp].concat();
+    let open = || {
+        socket::socket(AddressFamily::Inet6, SockType::Raw, SockFlag::empty(), SockProtocol::Raw)
+    };
+    let raw = host.namespaces().run(open).unwrap();
+    for fragment in [first, second] {
+        let mut packet = [header, &fragment].concat();
+        packet[4..7].copy_from_slice(&[0, u8::try_from(fragment.len()).unwrap(), 44]);
+        let address = SockaddrIn6::from(SocketAddrV6::new(to, 0, 0, 0));
+        socket::sendto(raw.as_raw_fd(), &packet, &address, MsgFlags::empty()).unwrap();
+    }
+}
+
+#[test]
+fn no_fragment_hides_a_strangers_port() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    let wan = Wan::new(3, 1500);
+    let [own, peer, stranger] = [0, 1, 2].map(|nth| wan.hosts[nth].underlay_ip(true));
+    let (host, sender) = (&wan.hosts[0].host, &wan.hosts[2].host);
+    host.netpipe(format!("tunnel add vxlan wan --vni 7 --remote {peer} --bridge br0")).status(0);
+    reload_rules(host);
+    let is_heard = || {
+        let ping = format!("ping -n -q -c 1 -w 30 {own}");
+        sender.sh(&ping);
+        send_with_hidden_port(sender, stranger.parse().unwrap(), own.parse().unwrap());
+        sender.sh(&ping); // It follows the fragments.
+        host.sh("bridge fdb show dev wan").contains("02:02:02:02:02:02")
+    };
+    assert!(!is_heard());
+
+    host.sh("nft flush ruleset");
+    poll::until("without the rules, the stranger is heard, unless the kernel is strict", || {
+        is_heard()
+            || host.try_sh(r"grep -E 'Ip6InHdrErrors\s+[1-9]' /proc/net/snmp6").code() == Some(0)
+    });
 }
 
 #[test]
