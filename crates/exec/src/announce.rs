@@ -76,8 +76,8 @@ impl Executor<'_> {
     /// Waits for link events until a link that has a carrier is ready to send, and its bridge, if
     /// any, accepts its frames. A timeout is not an error.
     ///
-    /// For a veth pair, waiting for one end is enough. The kernel's linkwatch updates all changed
-    /// links under one lock, and the query for the link needs that lock too.
+    /// For a veth pair whose ends have different indexes, waiting for one end is enough. The kernel's
+    /// linkwatch updates both under one lock, and the query for the link needs that lock too.
     pub fn wait_for_link_running(&mut self, side: NetnsSide, name: &IfName) -> Result<()> {
         let error_message = || cannot_wait_message(name);
         let deadline = Instant::now() + LINK_RUNNING_TIMEOUT;

@@ -335,7 +335,7 @@ pub fn set_fq_codel_as_tbf_child(
     replace(netlink, message, "fq_codel", encode_fq_codel_options(queue))
 }
 
-/// Adds an ingress qdisc without filters to a link, unless the link already has one.
+/// Adds an ingress qdisc without filters to a link. Fails with EINVAL if the link already has one.
 pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
     let message = build_tc_message(link, INGRESS_HANDLE, TC_H_INGRESS);
     replace(netlink, message, "ingress", Vec::new())

@@ -97,8 +97,8 @@ pub(super) struct NfnetlinkSocket {
     closer: Option<BackgroundCloser>,
 }
 
-/// Until the kernel has freed what a batch has deleted, closing any socket of the namespace waits,
-/// for about 15 ms (`nft_rcv_nl_event` in net/netfilter/nf_tables_api.c).
+/// Until the kernel has freed what a batch has deleted, closing a netfilter socket waits, on Linux 6.1
+/// in any namespace, for about 15 ms (`nft_rcv_nl_event` in net/netfilter/nf_tables_api.c).
 const SLOW_CLOSE_PERIOD: Duration = Duration::from_millis(50);
 
 thread_local! {
