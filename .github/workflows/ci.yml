@@ -18,7 +18,14 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      # A push runs only the part `ci`. The daily run has the quick tests, and the shards of all tests.
+      matrix:
+        part: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["ci"]' ||
+          '["quick", 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20]') }}
     # The tests need Debian's packages, and root for their namespaces, cgroups and engines.
     # An engine's overlay file system cannot lie on the container's own, so /tmp is a volume.
     container:
@@ -37,12 +44,13 @@ jobs:
       - run: |
           git config --global --add safe.directory '*'
           rustup component add clippy rustfmt
-      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+      - if: matrix.part == 'ci'
         run: .ci/run
-      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: |
-          scripts/test --all --ci
-          scripts/test --ci # The quick tests must also pass with only their own downloads.
+      # The quick tests must also pass with only their own downloads.
+      - if: matrix.part == 'quick'
+        run: scripts/test --ci
+      - if: matrix.part != 'ci' && matrix.part != 'quick'
+        run: scripts/test --all --ci --shard ${{ matrix.part }}/20
 
   # A new advisory needs no commit, so this runs daily. As a job of its own, it neither hides a failed test nor is hidden by one.
   advisories:

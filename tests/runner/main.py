@@ -5,87 +5,59 @@ tests only wait. cargo-nextest does better, but neither rustup nor apt can insta
 """
 
 import argparse
-import dataclasses
-import json
 import os
 import signal
-import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
+import guests
 import pool
 import results
 from plan import Plan
-from pool import Test
 from results import Result, Status
+from selection import Shard, select
 
 # tests/plan.toml explains slots. Beyond four processors, tests only wait for the kernel's locks.
 SLOTS = 6 * min(len(os.sched_getaffinity(0)), 4) + 1
 
 
-def built_tests(messages: Path, plan: Plan) -> list[Test]:
-    """The tests in the programs that cargo's JSON messages name; ignored ones only by the plan."""
-    tests = []
-    # Cargo passes on what a procedural macro prints.
-    lines = [line for line in messages.read_text().splitlines() if line.startswith("{")]
-    for message in map(json.loads, lines):
-        if message.get("executable") and message["profile"]["test"]:
-            program, directory = message["executable"], Path(message["manifest_path"]).parent
-            ignored = listed(program, "--ignored")
-            for path in listed(program):
-                test = Test(message["target"]["name"], path, program, directory)
-                if path not in ignored or test.name.startswith(plan.unignored):
-                    tests.append(test)
-    return tests
+def record(table: Path, new: Iterable[Result]) -> None:
+    with table.open("a", buffering=1) as file:
+        for result in new:
+            print(result, file=file)
 
 
-def listed(program: str, *options: str) -> list[str]:
-    text = subprocess.check_output([program, "--list", "--format=terse", *options], text=True)
-    return [line.removesuffix(": test") for line in text.splitlines() if line.endswith(": test")]
+def leave_out(table: Path, names: Iterable[str]) -> None:
+    record(table, (Result(Status.LEFT_OUT, 0, name) for name in names))
 
 
 def run(options: argparse.Namespace) -> None:
     plan = Plan.parse(options.plan.read_text())
-    tests = built_tests(options.built, plan)
-    if unused := plan.unused([test.name for test in tests]):
-        sys.exit(f"test: {options.plan} names tests that do not exist: {', '.join(unused)}")
-    tests = [it for it in tests if any(part in it.name for part in options.filters or [""])]
-    if not tests:
-        sys.exit(f"test: no test has {' or '.join(options.filters)} in its name")
-    tests.sort(key=lambda test: (plan.position(test.name), test.name))
-    chosen = [test for test in tests if plan.size(test.name) in options.sizes]
+    tests = select(options.built, plan, options.filters, options.shard)
+    leave_out(options.results, (it.name for it in tests if plan.size(it.name) not in options.sizes))
 
-    with options.results.open("a", buffering=1) as table:
+    chosen = [it for it in tests if plan.size(it.name) in options.sizes and not it.linux]
+    record(options.results, pool.run(chosen, plan, pool.Limits(SLOTS, options.retry)))
 
-        def record(result: Result) -> None:
-            needs_emulator = result.status == Status.NO_FEATURE and result.name.startswith(
-                plan.emulated
-            )
-            if needs_emulator and "all" not in options.sizes:
-                result = Result(Status.LEFT_OUT, 0, result.name, "all")
-            print(result, file=table)
 
-        def attempt(tests: list[Test], success: Status) -> list[Test]:
-            """Returns the failed tests that get another attempt."""
-            again = set()
-            for result, output in pool.run([(it, plan.kind(it.name)) for it in tests], SLOTS):
-                if result.status == Status.FAILED:
-                    print(f"--- FAILED: {result.name}\n{output}", flush=True)
-                    if (
-                        options.retry
-                        and success != Status.FLAKY
-                        and not plan.is_seeded(result.name)
-                    ):
-                        again.add(result.name)
-                        continue
-                passed = result.status == Status.PASSED
-                record(dataclasses.replace(result, status=success) if passed else result)
-            return [test for test in tests if test.name in again]
+def run_in_guests(options: argparse.Namespace) -> None:
+    plan = Plan.parse(options.plan.read_text())
+    tests = select(options.built, plan, options.filters, options.shard)
+    table = results.latest(options.results.read_text().splitlines())
+    lacking = {it.name for it in table if it.status == Status.NO_FEATURE}
+    if "all" not in options.sizes:
+        costly = {name for name in lacking if name.startswith(plan.costly_in_guests)}
+        leave_out(options.results, costly)
+        lacking -= costly
 
-        for test in tests:
-            if (size := plan.size(test.name)) not in options.sizes:
-                record(Result(Status.LEFT_OUT, 0, test.name, size))
-        attempt(attempt(chosen, Status.PASSED), Status.FLAKY)
+    repeats = {it.name for it in tests if it.linux and plan.size(it.name) in options.sizes}
+    if options.machines:
+        chosen = [it for it in tests if it.name in lacking or it.name in repeats]
+        ran = guests.run(chosen, plan, options.retry, options.machines, options.share)
+        record(options.results, ran)
+    else:
+        leave_out(options.results, repeats)
 
 
 def report(options: argparse.Namespace) -> None:
@@ -103,15 +75,30 @@ def main() -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--results", type=Path, required=True, help="the table of results")
+    parser.add_argument("--shard", type=Shard.parse, default=Shard(), metavar="K/N")
     commands = parser.add_subparsers(required=True)
 
-    command = commands.add_parser("run", help="run tests, and add their results to the table")
+    choice = argparse.ArgumentParser(add_help=False)
+    choice.add_argument("--plan", type=Path, required=True)
+    choice.add_argument("--built", type=Path, required=True, help="cargo's JSON messages")
+    choice.add_argument("--sizes", type=str.split, required=True)
+    choice.add_argument("--retry", action="store_true", help="repeat a failed test once")
+    choice.add_argument("filters", nargs="*", help="parts of tests' names")
+
+    command = commands.add_parser("run", parents=[choice], help="run tests under this kernel")
     command.set_defaults(work=run)
-    command.add_argument("--plan", type=Path, required=True)
-    command.add_argument("--built", type=Path, required=True, help="cargo's JSON messages")
-    command.add_argument("--sizes", type=str.split, required=True)
-    command.add_argument("--retry", action="store_true", help="repeat a failed test once")
-    command.add_argument("filters", nargs="*", help="parts of tests' names")
+
+    command = commands.add_parser("guests", parents=[choice], help="run the rest under others")
+    command.set_defaults(work=run_in_guests)
+    command.add_argument("--machines", type=str.split, required=True, help="kinds of scripts/vm")
+    command.add_argument("--share", type=Path, required=True, help="where they can write")
+
+    command = commands.add_parser("in-guest", help="what `guests` runs in each machine")
+    command.set_defaults(work=lambda options: guests.work(options.results))
+
+    command = commands.add_parser("in-shard", help="fail unless the shard has this name")
+    command.set_defaults(work=lambda options: sys.exit(not options.shard.has(options.name)))
+    command.add_argument("name")
 
     command = commands.add_parser("report", help="sum the table up, and fail if a test has")
     command.set_defaults(work=report)

@@ -6,13 +6,13 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from plan import Kind
-from results import Result, judge
+from plan import Kind, Plan
+from results import Result, Status, judge
 
 PROGRESS_SECONDS = 20
 
@@ -23,10 +23,22 @@ class Test:
     path: str
     program: str
     directory: Path
+    linux: str = ""  # the older kernel, if this is a repeat
+
+    @property
+    def plain_name(self) -> str:
+        return f"{self.suite}::{self.path}"
 
     @property
     def name(self) -> str:
-        return f"{self.suite}::{self.path}"
+        return f"{self.linux}::{self.plain_name}" if self.linux else self.plain_name
+
+
+@dataclass(frozen=True)
+class Limits:
+    slots: int
+    retry: bool  # whether a failed test gets a second attempt, unless it is seeded
+    patience: int = 1  # the factor for the plan's minutes
 
 
 def next_to_start(waiting: list[Kind], running: list[Kind], slots: int) -> int | None:
@@ -65,21 +77,42 @@ def execute(test: Test, minutes: float) -> tuple[Result, str]:
         return result, output.read().decode(errors="replace") + note
 
 
-def run(tests: list[tuple[Test, Kind]], slots: int) -> Iterator[tuple[Result, str]]:
+def run(
+    tests: list[Test], plan: Plan, limits: Limits, claim: Callable[[Test], bool] = lambda _: True
+) -> Iterator[Result]:
+    """Yields the last result of each test that `claim` accepts, and prints the failures."""
+    again = []
+    for test, result in attempt(tests, plan, limits, claim):
+        if result.status == Status.FAILED and limits.retry and not plan.is_seeded(test.name):
+            again.append(test)
+        else:
+            yield result
+    for _, result in attempt(again, plan, limits, lambda _: True):
+        yield replace(result, status=Status.FLAKY) if result.status == Status.PASSED else result
+
+
+def attempt(
+    tests: list[Test], plan: Plan, limits: Limits, claim: Callable[[Test], bool]
+) -> Iterator[tuple[Test, Result]]:
     """Starts the tests in their order, and yields each result as it comes."""
-    waiting, begin, reported = list(tests), time.monotonic(), 0
+    waiting, begin, reported = [(it, plan.kind(it.name)) for it in tests], time.monotonic(), 0
     running: dict[Future[tuple[Result, str]], tuple[Test, Kind]] = {}
-    with ThreadPoolExecutor(slots) as threads:
+    with ThreadPoolExecutor(limits.slots) as threads:
         while waiting or running:
             kinds = [kind for _, kind in running.values()]
-            index = next_to_start([kind for _, kind in waiting], kinds, slots)
+            index = next_to_start([kind for _, kind in waiting], kinds, limits.slots)
             if index is not None:
                 test, kind = waiting.pop(index)
-                running[threads.submit(execute, test, kind.minutes)] = test, kind
+                if claim(test):
+                    minutes = kind.minutes * limits.patience
+                    running[threads.submit(execute, test, minutes)] = test, kind
                 continue
             for future in wait(running, PROGRESS_SECONDS, FIRST_COMPLETED).done:
-                del running[future]
-                yield future.result()
+                result, output = future.result()
+                if result.status == Status.FAILED:
+                    kernel = os.uname().release
+                    print(f"--- FAILED: {result.name} under Linux {kernel}\n{output}", flush=True)
+                yield running.pop(future)[0], result
             seconds = int(time.monotonic() - begin)
             if running and seconds >= reported + PROGRESS_SECONDS:
                 reported, done = seconds, len(tests) - len(waiting) - len(running)

@@ -13,7 +13,8 @@ class Status(StrEnum):
     NO_FEATURE = "no-feature"  # the detail names what the kernel lacks
     HAS_FEATURE = "has-feature"  # the test is about a kernel without what the detail names
     NO_DOWNLOAD = "no-download"  # the detail names the variable
-    LEFT_OUT = "left-out"  # the detail names the test's size
+    NOT_REPEATED = "not-repeated"  # the detail names what the older kernel lacks
+    LEFT_OUT = "left-out"
 
 
 @dataclass(frozen=True)
@@ -83,11 +84,14 @@ def summary(results: list[Result], strict: bool) -> tuple[list[str], bool]:
         "Not run, because they need a kernel without a feature": [
             f"{it.name} ({it.detail})" for it in having[Status.HAS_FEATURE]
         ],
+        "Not repeated, because the older kernel lacks a feature": [
+            f"{it.name} ({it.detail})" for it in having[Status.NOT_REPEATED]
+        ],
         "Not run, because a download is missing": [
             f"{it.name} ({it.detail})" for it in having[Status.NO_DOWNLOAD]
         ],
         "FLAKY: failed, then passed": [it.name for it in having[Status.FLAKY]],
-        "FAILED": [it.name for it in failed],
+        "FAILED": [f"{it.name} ({it.detail})" if it.detail else it.name for it in failed],
     }
     lines = []
     for title, rows in sections.items():

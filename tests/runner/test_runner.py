@@ -21,15 +21,23 @@ case "$*" in
   *' fails '* | *' ignored '*) echo the reason; exit 101 ;;
   *' flaky '* | *' seeded '*) ! mkdir "$2" ;;
   *' hangs '*) sleep 600 ;;
-  *' lacks_vlan '*) echo 'lacks_vlan vlan' >>"$NETPIPE_TEST_SKIPS" ;;
+  *' lacks_vlan '*) [ "$GUEST" = 6.12--light ] || echo 'lacks_vlan vlan' >>"$NETPIPE_TEST_SKIPS" ;;
   *' lacks_etcd '*) echo 'variable ETCD' >>"$NETPIPE_TEST_SKIPS"; exit 101 ;;
   *' has_gre '*) echo 'absence gre' >>"$NETPIPE_TEST_SKIPS" ;;
 esac
 """
 
+# In place of scripts/vm.
+VM = """#!/bin/sh
+[ "$1" != --broken ] || exit 125
+export GUEST=$NETPIPE_VM_LINUX$1 TMPDIR=$PWD
+shift
+exec unshare --mount --map-root-user "$@"
+"""
+
 PLAN = """
 seeded = ["it::seeded"]
-emulated = []
+costly_in_guests = []
 unignored = []
 size = {quick = [""], all = ["it::large"]}
 kind.short = {tests = ["it::hangs"], minutes = 0.001}
@@ -37,20 +45,25 @@ kind.other = {tests = [""]}
 """
 
 
-def run(words: str, report: str = "", plan: str = PLAN) -> tuple[int, str]:
-    """The status and the output of `run WORDS`, followed by `report` if that has succeeded."""
+def run(
+    words: str, report: str = "", plan: str = PLAN, machines: str = "", shard: str = "1/1"
+) -> tuple[int, str]:
+    """The status and the output of the runner's stages, as scripts/test calls them."""
     with tempfile.TemporaryDirectory() as directory:
         suite = Path(directory, "suite")
-        suite.write_text(SUITE)
-        suite.chmod(0o755)
+        Path(directory, "scripts").mkdir()
+        for program, text in ((suite, SUITE), (Path(directory, "scripts/vm"), VM)):
+            program.write_text(text)
+            program.chmod(0o755)
         artifact = {"executable": str(suite), "manifest_path": str(suite)}
         built = artifact | {"profile": {"test": True}, "target": {"name": "it"}}
         Path(directory, "built").write_text(json.dumps(built))
         Path(directory, "plan").write_text(plan)
-        main = (
-            f"{sys.executable} -B {Path(__file__).resolve().with_name('main.py')} --results table"
-        )
-        line = f"exec 2>&1; {main} run --plan plan --built built --sizes quick {words}"
+        runner = Path(__file__).resolve().with_name("main.py")
+        main = f"{sys.executable} -B {runner} --results table --shard {shard}"
+        choice = f"--plan plan --built built --sizes quick {words}"
+        line = f"exec 2>&1; {main} run {choice}"
+        line += f" && {main} guests --machines '{machines}' --share share {choice}"
         line += f" && {main} report {report}"
         ended = subprocess.run(line, shell=True, cwd=directory, text=True, stdout=subprocess.PIPE)
         return ended.returncode, ended.stdout
@@ -71,9 +84,30 @@ class Runs(unittest.TestCase):
         self.assert_run(run("passes lacks"), 0, "it::lacks_vlan (vlan)", "it::lacks_etcd (ETCD)")
         self.assert_run(run("passes lacks", "--strict"), 1, "1 passed, 2 failed")
 
-    def test_a_test_that_needs_the_emulator_is_left_out(self) -> None:
-        plan = PLAN.replace("emulated = []", 'emulated = ["it::lacks_vlan"]')
+    def test_a_test_that_is_costly_in_a_guest_is_left_out(self) -> None:
+        plan = PLAN.replace("guests = []", 'guests = ["it::lacks_vlan"]')
         self.assert_run(run("passes vlan", "--strict", plan), 0, "1  in it::lacks_vlan")
+
+    def test_a_test_tries_each_machine_until_one_has_its_feature(self) -> None:
+        ended = run("vlan", "--strict", machines="compiled light emulated")
+        self.assert_run(ended, 0, "6.12, compiled", "6.12, light", "1 passed, 0 failed")
+        self.assertNotIn("emulated", ended[1])
+
+    def test_repeats_run_under_their_kernels_and_one_run_can_count_twice(self) -> None:
+        repeats = '"6.1::it::passes", "6.1::it::lacks_vlan", "6.12::it::lacks_vlan"'
+        plan = PLAN.replace('quick = [""', f'quick = ["", {repeats}')
+        ended = run("passes vlan", "--strict", plan, machines="light")
+        pieces = "1 tests for Linux 6.12", "2 tests for Linux 6.1,", "6.1::it::lacks_vlan (vlan)"
+        self.assert_run(ended, 0, *pieces, "4 passed, 0 failed, 1 skipped")
+        self.assert_run(run("passes", "--strict", plan), 0, "1  in 6.1", "1 passed")
+
+    def test_a_machine_that_ends_fails_its_tests(self) -> None:
+        self.assert_run(run("vlan", machines="broken"), 1, "it::lacks_vlan (its machine has ended)")
+
+    def test_each_test_is_in_one_shard(self) -> None:
+        shards = [run("passes lacks has_gre", shard=f"{number}/3")[1] for number in (1, 2, 3)]
+        for name in ("it::passes", "it::lacks_vlan", "it::lacks_etcd", "it::has_gre"):
+            self.assertEqual(sum(name in output for output in shards), 1, shards)
 
     def test_an_ignored_test_runs_if_the_plan_names_it(self) -> None:
         plan = PLAN.replace("unignored = []", 'unignored = ["it::ignored"]')

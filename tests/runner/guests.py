@@ -1,0 +1,108 @@
+"""Runs tests under other kernels, in the machines of scripts/vm."""
+
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pool
+from plan import Plan
+from pool import Test
+from results import Result, Status
+
+# The kernel for tests that the running one lacks a feature for.
+FALLBACK_KERNEL = "6.12"
+# Three usual tests at once keep a guest's one processor busy.
+GUEST_SLOTS = 6
+# A system call takes many times as long in a guest.
+GUEST_PATIENCE = 3
+PASSED_VARIABLES = ("NETPIPE_TEST_", "NETPIPE_ENGINE_PATH", "BOOT_DIR", "RUST_BACKTRACE")
+
+
+@dataclass(frozen=True)
+class Job:
+    """What all guests of one kind get. Each runs the tests that no other has begun."""
+
+    tests: list[Test]
+    plan: Plan
+    retry: bool
+    variables: dict[str, str]
+
+
+def run(
+    tests: list[Test], plan: Plan, retry: bool, machines: list[str], share: Path
+) -> Iterator[Result]:
+    """Tries each test in one kind of machine after the other, until one has its features."""
+    variables = {name: it for name, it in os.environ.items() if name.startswith(PASSED_VARIABLES)}
+    for linux in dict.fromkeys(it.linux or FALLBACK_KERNEL for it in tests):
+        wanted = [it for it in tests if (it.linux or FALLBACK_KERNEL) == linux]
+        latest = {it.plain_name: Result(Status.NO_FEATURE, 0, it.plain_name) for it in wanted}
+        for machine in machines:
+            pending = {
+                it.plain_name: replace(it, linux="")
+                for it in wanted
+                if latest[it.plain_name].status == Status.NO_FEATURE
+                # The emulator has only one kernel.
+                and not (machine == "emulated" and it.linux)
+            }
+            if pending:
+                print(f"{len(pending)} tests for Linux {linux}, {machine}", flush=True)
+                job = Job(list(pending.values()), plan, retry, variables)
+                latest |= run_job(job, machine, linux, share)
+
+        for test in wanted:
+            result = replace(latest[test.plain_name], name=test.name)
+            is_impossible = test.linux and result.status == Status.NO_FEATURE
+            yield replace(result, status=Status.NOT_REPEATED) if is_impossible else result
+
+
+def run_job(job: Job, machine: str, linux: str, share: Path) -> dict[str, Result]:
+    """The result of each test. One that has none has failed, with its machine."""
+    settings = {"NETPIPE_VM_LINUX": linux, "NETPIPE_VM_TIMEOUT": str(24 * 3600)}
+    if any(test.suite == "boot" for test in job.tests):
+        settings["NETPIPE_VM_MEM"] = "10G"  # Their machines' disks are in memory.
+    options, count = [f"--{machine}"], min(len(os.sched_getaffinity(0)), 4, len(job.tests))
+    if machine == "emulated":
+        options, count = [], 1
+
+    share.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=share) as name:
+        directory = Path(name)
+        (directory / "job").write_bytes(pickle.dumps(job))
+        runner = [sys.executable, "-B", str(Path(__file__).with_name("main.py"))]
+        command = ["scripts/vm", *options, *runner, "--results", name, "in-guest"]
+        for guest in [subprocess.Popen(command, env=os.environ | settings) for _ in range(count)]:
+            guest.wait()
+        files = directory.glob("test-*/result")
+        found = {it.name: it for it in (Result.parse(file.read_text()) for file in files)}
+    lost = {it.name: Result(Status.FAILED, 0, it.name, "its machine has ended") for it in job.tests}
+    return lost | found
+
+
+def work(directory: Path) -> None:
+    """The guest's part. What it writes outside `directory` ends with it."""
+    job: Job = pickle.loads((directory / "job").read_bytes())
+    places = {test.name: directory / f"test-{number}" for number, test in enumerate(job.tests)}
+
+    def claim(test: Test) -> bool:
+        try:
+            places[test.name].mkdir()
+        except FileExistsError:
+            return False
+        return True
+
+    # An overlay cannot lie on the guest's own.
+    memory = Path(tempfile.mkdtemp(prefix="np."))
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=90%", "tests", memory], check=True)
+    os.environ |= job.variables | {"TMPDIR": str(memory)}
+    if machines := job.variables.get("BOOT_DIR"):
+        (memory / "base").symlink_to(Path(machines, "base"))
+        os.environ["BOOT_DIR"] = str(memory)
+
+    limits = pool.Limits(GUEST_SLOTS, job.retry, GUEST_PATIENCE)
+    for result in pool.run(job.tests, job.plan, limits, claim):
+        (places[result.name] / "result").write_text(str(result))
