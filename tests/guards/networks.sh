@@ -118,8 +118,9 @@ plain_networks_outlast_an_upgrade_and_a_rollback() {
   install_podman
   for name in acme emca idle; do here netpipe network add $name --bridge br-$name "${subnet[@]}"; done
   eventually here ask_docker networks/acme
-  here docker network rm acme
-  here docker network create -d netpipe -o network=acme --internal --ipam-driver netpipe --ipam-opt network=acme "${subnet[@]}" acme
+  # A sync that is still queued may bring netpipe's own network back between the two commands.
+  eventually here sh -c "docker network rm acme
+    docker network create -d netpipe -o network=acme --internal --ipam-driver netpipe --ipam-opt network=acme ${subnet[*]} acme"
   users=$(print_network_id acme)
   serve old --network acme
 
