@@ -16,7 +16,7 @@
 //! not look. Its addresses then get an *extra entry* in the per-host space.
 //!
 //! A transaction has room for just 128 comparisons. If there are too many addresses and spaces, it
-//! requires instead that each whole space is unchanged since it was read.
+//! requires instead that each whole space is unchanged since it was read, or even all addresses.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -374,7 +374,7 @@ impl<'a> Registry<'a> {
             .collect();
 
         if checks.len() > max_compares {
-            self.build_address_space_unchanged_guards(&checks)
+            self.build_address_space_unchanged_guards(&checks, max_compares)
         } else {
             Ok(checks.iter().map(AddressUniquenessCheck::build_ip_unowned_txn_guard).collect())
         }
@@ -462,7 +462,7 @@ impl<'a> Registry<'a> {
         };
 
         if checks.len() > max_compares {
-            let compares = self.build_address_space_unchanged_guards(&checks)?;
+            let compares = self.build_address_space_unchanged_guards(&checks, max_compares)?;
             let ops = Vec::new();
             return Ok(Some(AddressUniquenessGuards { compares, ops }));
         }
@@ -502,15 +502,17 @@ impl<'a> Registry<'a> {
     }
 
     /// Builds one comparison per address space instead of per address: nothing in the space may
-    /// have been written since it was read.
+    /// have been written since it was read. If even those are too many, one covers all spaces.
     ///
     /// If an address is already taken, the result is a single comparison that will fail, so that
     /// the caller goes on to look up the owner.
     fn build_address_space_unchanged_guards(
         &self,
         checks: &[AddressUniquenessCheck<'_>],
+        max_compares: usize,
     ) -> Result<Vec<Compare>> {
         let spaces: BTreeSet<&NetworkName> = checks.iter().map(|check| &check.space).collect();
+        let fits = spaces.len() <= max_compares;
 
         let mut compares = Vec::new();
         for space in spaces {
@@ -521,7 +523,10 @@ impl<'a> Registry<'a> {
             {
                 return Ok(vec![failed_check.build_ip_unowned_txn_guard()]);
             }
-            compares.push(prefix_unchanged_since_guard(prefix, response.revision));
+            if fits || compares.is_empty() {
+                let guarded = if fits { prefix } else { keys::all_addresses_prefix() };
+                compares.push(prefix_unchanged_since_guard(guarded, response.revision));
+            }
         }
         Ok(compares)
     }

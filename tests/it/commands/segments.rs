@@ -181,18 +181,18 @@ fn apply_allocates_no_address_twice_on_one_segment() {
 }
 
 #[test]
-fn conflicts_are_found_among_120_addresses_of_one_attach() {
+fn conflicts_are_found_among_the_most_addresses_of_one_attach() {
     let host = host();
     let many = |from: u32| -> String {
-        let all = (from..from + 120).map(|n| format!("10.0.{}.{}/16", n / 200, n % 200 + 1));
+        let all = (from..from + 124).map(|n| format!("10.0.{}.{}/16", n / 200, n % 200 + 1));
         all.collect::<Vec<_>>().join(" ")
     };
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/16").status(0);
     host.netpipe(format!("attach netns:blue br0 --network br0 {}", many(0))).status(0);
-    host.netpipe(format!("attach netns:red net:lab {}", many(119)))
+    host.netpipe(format!("attach netns:red net:lab {}", many(123)))
         .status(3)
         .stderr_has("belongs to `eth1` on `netns:blue`");
-    host.netpipe(format!("attach netns:red net:lab {}", many(120))).status(0);
+    host.netpipe(format!("attach netns:red net:lab {}", many(124))).status(0);
 }
 
 #[test]
