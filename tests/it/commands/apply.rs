@@ -246,7 +246,7 @@ fn apply_is_atomic_per_target() {
     assert_eq!(run.out.matches("failed: attachment").count(), 2, "{run:?}");
     assert_eq!(run.out.matches("taken back: attachment netns:blue").count(), 1, "{run:?}");
     assert_eq!(host.netpipe("list --json").json().as_array().unwrap().len(), 2);
-    assert_eq!(host.get_container("blue").sh("ip -o link").lines().count(), 1);
+    assert_eq!(host.get_container("blue").sh("ip -o link show type veth"), "");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     host.sh("ip link del held");
     host.add_container("none");

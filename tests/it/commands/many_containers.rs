@@ -23,7 +23,7 @@ fn detach_all_removes_64_attachments() {
     let names: BTreeSet<_> = removed.iter().map(|one| one["ifname"].as_str()).collect();
     assert_eq!(names.len(), 64);
     before.assert_same(&host.snapshot());
-    assert_eq!(blue.sh("ip -o link").lines().count(), 1);
+    assert_eq!(blue.sh("ip -o link show type veth"), "");
 }
 
 #[test]

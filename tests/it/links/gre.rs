@@ -48,6 +48,8 @@ fn dry_run_commands_create_the_same_tunnel() {
         site.netpipe(&line).status(0);
         site.netpipe(&line).status(0).stdout_has("there already");
         site.netpipe("check").status(0);
+        // The nftables table is derived from the records, and the dry run prints no command for it.
+        site.host.sh("nft flush ruleset");
         by_hand.0.assert_same_kernel(&site.host.snapshot());
         assert_eq!(details(&site.host), by_hand.1);
         assert!(by_hand.1.contains(kernel), "{kernel}\n{}", by_hand.1);

@@ -344,7 +344,8 @@ fn detach_ignores_a_container_link_with_a_copied_owner_mark() {
     let seen = "ip -o link show nic0 | grep -o 'link/ether .*'; \
         ip -o address show nic0 | sed 's/^[0-9]*: //'";
     let before = host.sh(seen);
-    blue.sh("ip link add other0 index 2 type bridge");
+    let index = host.sh("ip -j link show nic0 | jq -j '.[0].ifindex'");
+    blue.sh(&format!("ip link add other0 index {index} type bridge"));
     host.netpipe(format!("{MOVE} -i eth1")).status(0);
     blue.sh("ip link set other0 alias \"$(ip -j link show eth1 | jq -r '.[0].ifalias')\"");
     host.netpipe("check").status(0);

@@ -66,11 +66,10 @@ soon "listed | grep -x '/a /asker:90 /b /side'"
 podman root rm -f -t 0 side
 
 # The server ignores SIGTERM, and Podman sends no event until it has ended.
-podman root stop -t 100 a &
-SECONDS=0
+podman root stop -t 300 a &
 spread b
 soon "listed | grep -x '/asker:90 /b'"
-test $SECONDS -lt 30
+kill -0 $!
 podman root kill a
 wait $!
 podman root start a
