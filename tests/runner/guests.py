@@ -14,8 +14,6 @@ from plan import Plan
 from pool import Test
 from results import Result, Status
 
-# The kernel for tests that the running one lacks a feature for.
-FALLBACK_KERNEL = "6.12"
 # Three usual tests at once keep a guest's one processor busy.
 GUEST_SLOTS = 6
 # A system call takes many times as long in a guest.
@@ -33,31 +31,33 @@ class Job:
     variables: dict[str, str]
 
 
-def run(
-    tests: list[Test], plan: Plan, retry: bool, machines: list[str], share: Path
-) -> Iterator[Result]:
-    """Tries each test in one kind of machine after the other, until one has its features."""
-    variables = {name: it for name, it in os.environ.items() if name.startswith(PASSED_VARIABLES)}
-    for linux in dict.fromkeys(it.linux or FALLBACK_KERNEL for it in tests):
-        wanted = [it for it in tests if (it.linux or FALLBACK_KERNEL) == linux]
-        latest = {it.plain_name: Result(Status.NO_FEATURE, 0, it.plain_name) for it in wanted}
-        for machine in machines:
-            pending = {
-                it.plain_name: replace(it, linux="")
-                for it in wanted
-                if latest[it.plain_name].status == Status.NO_FEATURE
-                # The emulator has only one kernel.
-                and not (machine == "emulated" and it.linux)
-            }
-            if pending:
-                print(f"{len(pending)} tests for Linux {linux}, {machine}", flush=True)
-                job = Job(list(pending.values()), plan, retry, variables)
-                latest |= run_job(job, machine, linux, share)
+def choose_machines(linux: str, sizes: list[str]) -> list[str]:
+    """The kinds of machine that a test tries in turn. `linux` is empty unless it is a repeat."""
+    if linux:
+        # Repeats need not declare what all usual kernels have, so the fuller one comes first.
+        return ["compiled", "light"] if "all" in sizes else ["light"]
+    if "all" in sizes:
+        return ["light", "compiled", "emulated"]
+    return ["light", "compiled"] if "extra" in sizes else ["light"]
 
-        for test in wanted:
-            result = replace(latest[test.plain_name], name=test.name)
-            is_impossible = test.linux and result.status == Status.NO_FEATURE
-            yield replace(result, status=Status.NOT_REPEATED) if is_impossible else result
+
+def run(
+    tests: list[Test], plan: Plan, retry: bool, sizes: list[str], share: Path
+) -> Iterator[Result]:
+    """Yields a test's result from each machine, until one has the features that it needs."""
+    variables = {name: it for name, it in os.environ.items() if name.startswith(PASSED_VARIABLES)}
+    for linux in dict.fromkeys(it.linux for it in tests):
+        pending = [it for it in tests if it.linux == linux]
+        for machine in choose_machines(linux, sizes):
+            if not pending:
+                break
+            print(f"{len(pending)} tests in the {machine} machine {linux}", flush=True)
+            found = run_job(Job(pending, plan, retry, variables), machine, linux, share)
+            pending = [it for it in pending if found[it.name].status == Status.NO_FEATURE]
+            for result in found.values():
+                # A guest also lacks the variable of the tests' shared engine.
+                is_impossible = linux and result.status in (Status.NO_FEATURE, Status.NO_DOWNLOAD)
+                yield replace(result, status=Status.NOT_REPEATED) if is_impossible else result
 
 
 def run_job(job: Job, machine: str, linux: str, share: Path) -> dict[str, Result]:
@@ -99,6 +99,8 @@ def work(directory: Path) -> None:
     memory = Path(tempfile.mkdtemp(prefix="np."))
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=90%", "tests", memory], check=True)
     os.environ |= job.variables | {"TMPDIR": str(memory)}
+    if engine := job.variables.get("NETPIPE_ENGINE_PATH"):
+        os.environ["PATH"] = f"{engine}:{os.environ['PATH']}"
     if machines := job.variables.get("BOOT_DIR"):
         (memory / "base").symlink_to(Path(machines, "base"))
         os.environ["BOOT_DIR"] = str(memory)

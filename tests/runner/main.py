@@ -52,9 +52,9 @@ def run_in_guests(options: argparse.Namespace) -> None:
         lacking -= costly
 
     repeats = {it.name for it in tests if it.linux and plan.size(it.name) in options.sizes}
-    if options.machines:
+    if options.share:
         chosen = [it for it in tests if it.name in lacking or it.name in repeats]
-        ran = guests.run(chosen, plan, options.retry, options.machines, options.share)
+        ran = guests.run(chosen, plan, options.retry, options.sizes, options.share)
         record(options.results, ran)
     else:
         leave_out(options.results, repeats)
@@ -90,8 +90,7 @@ def main() -> None:
 
     command = commands.add_parser("guests", parents=[choice], help="run the rest under others")
     command.set_defaults(work=run_in_guests)
-    command.add_argument("--machines", type=str.split, required=True, help="kinds of scripts/vm")
-    command.add_argument("--share", type=Path, required=True, help="where they can write")
+    command.add_argument("--share", type=Path, help="where guests can write; without it, none runs")
 
     command = commands.add_parser("in-guest", help="what `guests` runs in each machine")
     command.set_defaults(work=lambda options: guests.work(options.results))

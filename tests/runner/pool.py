@@ -83,7 +83,7 @@ def run(
     """Yields the last result of each test that `claim` accepts, and prints the failures."""
     again = []
     for test, result in attempt(tests, plan, limits, claim):
-        if result.status == Status.FAILED and limits.retry and not plan.is_seeded(test.name):
+        if result.status == Status.FAILED and limits.retry and not plan.is_seeded(test.plain_name):
             again.append(test)
         else:
             yield result
@@ -95,7 +95,7 @@ def attempt(
     tests: list[Test], plan: Plan, limits: Limits, claim: Callable[[Test], bool]
 ) -> Iterator[tuple[Test, Result]]:
     """Starts the tests in their order, and yields each result as it comes."""
-    waiting, begin, reported = [(it, plan.kind(it.name)) for it in tests], time.monotonic(), 0
+    waiting, begin, reported = [(it, plan.kind(it.plain_name)) for it in tests], time.monotonic(), 0
     running: dict[Future[tuple[Result, str]], tuple[Test, Kind]] = {}
     with ThreadPoolExecutor(limits.slots) as threads:
         while waiting or running:
@@ -110,8 +110,7 @@ def attempt(
             for future in wait(running, PROGRESS_SECONDS, FIRST_COMPLETED).done:
                 result, output = future.result()
                 if result.status == Status.FAILED:
-                    kernel = os.uname().release
-                    print(f"--- FAILED: {result.name} under Linux {kernel}\n{output}", flush=True)
+                    print(f"--- FAILED: {result.name}\n{output}", flush=True)
                 yield running.pop(future)[0], result
             seconds = int(time.monotonic() - begin)
             if running and seconds >= reported + PROGRESS_SECONDS:

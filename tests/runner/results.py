@@ -13,7 +13,7 @@ class Status(StrEnum):
     NO_FEATURE = "no-feature"  # the detail names what the kernel lacks
     HAS_FEATURE = "has-feature"  # the test is about a kernel without what the detail names
     NO_DOWNLOAD = "no-download"  # the detail names the variable
-    NOT_REPEATED = "not-repeated"  # the detail names what the older kernel lacks
+    NOT_REPEATED = "not-repeated"  # the detail names what the guest lacks
     LEFT_OUT = "left-out"
 
 
@@ -84,7 +84,7 @@ def summary(results: list[Result], strict: bool) -> tuple[list[str], bool]:
         "Not run, because they need a kernel without a feature": [
             f"{it.name} ({it.detail})" for it in having[Status.HAS_FEATURE]
         ],
-        "Not repeated, because the older kernel lacks a feature": [
+        "Not repeated, because the guest lacks something": [
             f"{it.name} ({it.detail})" for it in having[Status.NOT_REPEATED]
         ],
         "Not run, because a download is missing": [

@@ -60,6 +60,5 @@ def select(messages: Path, plan: Plan, filters: list[str], shard: Shard) -> list
     tests = [it for it in tests if any(part in it.name for part in filters or [""])]
     if not tests:
         raise SystemExit(f"test: no test has {' or '.join(filters)} in its name")
-    # A repeat is in the shard of its test, because one run may count for both.
-    tests = [it for it in tests if shard.has(it.plain_name)]
+    tests = [it for it in tests if shard.has(it.name)]
     return sorted(tests, key=lambda it: (plan.position(it.plain_name), it.name))

@@ -21,7 +21,7 @@ case "$*" in
   *' fails '* | *' ignored '*) echo the reason; exit 101 ;;
   *' flaky '* | *' seeded '*) ! mkdir "$2" ;;
   *' hangs '*) sleep 600 ;;
-  *' lacks_vlan '*) [ "$GUEST" = 6.12--light ] || echo 'lacks_vlan vlan' >>"$NETPIPE_TEST_SKIPS" ;;
+  *' lacks_vlan '*) [ "$HAS_VLANS" ] || echo 'lacks_vlan vlan' >>"$NETPIPE_TEST_SKIPS" ;;
   *' lacks_etcd '*) echo 'variable ETCD' >>"$NETPIPE_TEST_SKIPS"; exit 101 ;;
   *' has_gre '*) echo 'absence gre' >>"$NETPIPE_TEST_SKIPS" ;;
 esac
@@ -29,8 +29,9 @@ esac
 
 # In place of scripts/vm.
 VM = """#!/bin/sh
-[ "$1" != --broken ] || exit 125
-export GUEST=$NETPIPE_VM_LINUX$1 TMPDIR=$PWD
+[ "$WITH_VLANS" != crash ] || exit 125
+[ "$WITH_VLANS" != "$NETPIPE_VM_LINUX$1" ] || export HAS_VLANS=yes
+export TMPDIR=$PWD
 shift
 exec unshare --mount --map-root-user "$@"
 """
@@ -46,9 +47,10 @@ kind.other = {tests = [""]}
 
 
 def run(
-    words: str, report: str = "", plan: str = PLAN, machines: str = "", shard: str = "1/1"
+    words: str, report: str = "", plan: str = PLAN, with_vlans: str = "", shard: str = "1/1"
 ) -> tuple[int, str]:
-    """The status and the output of the runner's stages, as scripts/test calls them."""
+    """The status and the output of the runner's stages, as scripts/test calls them.
+    `with_vlans` names the one machine that has VLANs. Without it, no guest runs."""
     with tempfile.TemporaryDirectory() as directory:
         suite = Path(directory, "suite")
         Path(directory, "scripts").mkdir()
@@ -62,8 +64,9 @@ def run(
         runner = Path(__file__).resolve().with_name("main.py")
         main = f"{sys.executable} -B {runner} --results table --shard {shard}"
         choice = f"--plan plan --built built --sizes quick {words}"
-        line = f"exec 2>&1; {main} run {choice}"
-        line += f" && {main} guests --machines '{machines}' --share share {choice}"
+        share = "--share share" if with_vlans else ""
+        line = f"exec 2>&1; export WITH_VLANS={with_vlans}; {main} run {choice}"
+        line += f" && {main} guests {share} {choice}"
         line += f" && {main} report {report}"
         ended = subprocess.run(line, shell=True, cwd=directory, text=True, stdout=subprocess.PIPE)
         return ended.returncode, ended.stdout
@@ -89,20 +92,19 @@ class Runs(unittest.TestCase):
         self.assert_run(run("passes vlan", "--strict", plan), 0, "1  in it::lacks_vlan")
 
     def test_a_test_tries_each_machine_until_one_has_its_feature(self) -> None:
-        ended = run("vlan", "--strict", machines="compiled light emulated")
-        self.assert_run(ended, 0, "6.12, compiled", "6.12, light", "1 passed, 0 failed")
+        ended = run("--sizes 'quick all' -- vlan", "--strict", with_vlans="--compiled")
+        self.assert_run(ended, 0, "light machine", "compiled machine", "1 passed, 0 failed")
         self.assertNotIn("emulated", ended[1])
 
-    def test_repeats_run_under_their_kernels_and_one_run_can_count_twice(self) -> None:
+    def test_repeats_run_under_their_kernels_if_they_can(self) -> None:
         repeats = '"6.1::it::passes", "6.1::it::lacks_vlan", "6.12::it::lacks_vlan"'
         plan = PLAN.replace('quick = [""', f'quick = ["", {repeats}')
-        ended = run("passes vlan", "--strict", plan, machines="light")
-        pieces = "1 tests for Linux 6.12", "2 tests for Linux 6.1,", "6.1::it::lacks_vlan (vlan)"
-        self.assert_run(ended, 0, *pieces, "4 passed, 0 failed, 1 skipped")
+        ended = run("6.1:: 6.12::", "--strict", plan, with_vlans="6.12--light")
+        self.assert_run(ended, 0, "6.1::it::lacks_vlan (vlan)", "2 passed, 0 failed, 1 skipped")
         self.assert_run(run("passes", "--strict", plan), 0, "1  in 6.1", "1 passed")
 
     def test_a_machine_that_ends_fails_its_tests(self) -> None:
-        self.assert_run(run("vlan", machines="broken"), 1, "it::lacks_vlan (its machine has ended)")
+        self.assert_run(run("vlan", with_vlans="crash"), 1, "it::lacks_vlan (its machine has ended)")
 
     def test_each_test_is_in_one_shard(self) -> None:
         shards = [run("passes lacks has_gre", shard=f"{number}/3")[1] for number in (1, 2, 3)]
