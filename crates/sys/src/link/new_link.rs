@@ -75,7 +75,7 @@ pub(crate) fn create(
     mut message: LinkMessage,
     netns: Option<BorrowedFd<'_>>,
 ) -> KernelResult<()> {
-    message.attributes.extend(netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd())));
+    message.attributes.splice(..0, netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd())));
     let mut attempts_left = if netns.is_some() { MAX_INDEX_ATTEMPTS } else { 0 };
     loop {
         let result = netlink.create_object(&RouteNetlinkMessage::NewLink(message.clone()));
