@@ -104,7 +104,9 @@ class Runs(unittest.TestCase):
         self.assert_run(run("passes", "--strict", plan), 0, "1  in 6.1", "1 passed")
 
     def test_a_machine_that_ends_fails_its_tests(self) -> None:
-        self.assert_run(run("vlan", with_vlans="crash"), 1, "it::lacks_vlan (its machine has ended)")
+        self.assert_run(
+            run("vlan", with_vlans="crash"), 1, "it::lacks_vlan (its machine has ended)"
+        )
 
     def test_each_test_is_in_one_shard(self) -> None:
         shards = [run("passes lacks has_gre", shard=f"{number}/3")[1] for number in (1, 2, 3)]
