@@ -64,7 +64,8 @@ pub fn open_netns_file_watch(path: PathBuf) -> io::Result<OwnedFd> {
     reader.set_nonblocking(true)?;
     // The mount table is always readable, and reports a change as POLLPRI (proc_pid_mounts(5)).
     std::thread::Builder::new().spawn(move || {
-        while inode_at_path(&path) == inode || writer.write(&[0]).is_ok() {
+        // The file may be gone already.
+        while (inode.is_some() && inode_at_path(&path) == inode) || writer.write(&[0]).is_ok() {
             let _ = poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE);
         }
     })?;
