@@ -512,9 +512,9 @@ impl<'a> Registry<'a> {
         max_compares: usize,
     ) -> Result<Vec<Compare>> {
         let spaces: BTreeSet<&NetworkName> = checks.iter().map(|check| &check.space).collect();
-        let fits = spaces.len() <= max_compares;
 
         let mut compares = Vec::new();
+        let mut oldest_revision = i64::MAX;
         for space in spaces {
             let prefix = keys::network_addresses_key_prefix(space);
             let response = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
@@ -523,10 +523,13 @@ impl<'a> Registry<'a> {
             {
                 return Ok(vec![failed_check.build_ip_unowned_txn_guard()]);
             }
-            if fits || compares.is_empty() {
-                let guarded = if fits { prefix } else { keys::all_addresses_prefix() };
-                compares.push(prefix_unchanged_since_guard(guarded, response.revision));
-            }
+            oldest_revision = oldest_revision.min(response.revision);
+            compares.push(prefix_unchanged_since_guard(prefix, response.revision));
+        }
+
+        if compares.len() > max_compares {
+            compares =
+                vec![prefix_unchanged_since_guard(keys::all_addresses_prefix(), oldest_revision)];
         }
         Ok(compares)
     }
