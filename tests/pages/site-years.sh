@@ -30,6 +30,7 @@ joins_tenant() {
 
 # Each jump outlasts the certificates, which is harder than their renewal in time.
 today=0
+trap 'date -s "@$((EPOCHSECONDS - today * 86400))"' EXIT # Other tests follow in this guest.
 for day in 366 800; do
   date -s "@$((EPOCHSECONDS + (day - today) * 86400))"
   today=$day

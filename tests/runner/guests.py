@@ -56,13 +56,18 @@ def run(
             pending = [it for it in pending if found[it.name].status == Status.NO_FEATURE]
             for result in found.values():
                 # A guest also lacks the variable of the tests' shared engine.
-                is_impossible = linux and result.status in (Status.NO_FEATURE, Status.NO_DOWNLOAD)
-                yield replace(result, status=Status.NOT_REPEATED) if is_impossible else result
+                is_impossible = result.status in (Status.NO_FEATURE, Status.NO_DOWNLOAD)
+                # `all` repeats whole folders, as far as it can. A smaller size names what must run.
+                is_optional = linux and plan.size(result.name) == "all"
+                is_excused = is_impossible and is_optional
+                yield replace(result, status=Status.NOT_REPEATED) if is_excused else result
 
 
 def run_job(job: Job, machine: str, linux: str, share: Path) -> dict[str, Result]:
     """The result of each test. One that has none has failed, with its machine."""
-    settings = {"NETPIPE_VM_LINUX": linux, "NETPIPE_VM_TIMEOUT": str(24 * 3600)}
+    # A guest whose kernel has locked up cannot end its own tests.
+    seconds = os.environ.get("NETPIPE_VM_TIMEOUT", str(3600 + 30 * len(job.tests)))
+    settings = {"NETPIPE_VM_LINUX": linux, "NETPIPE_VM_TIMEOUT": seconds}
     if any(test.suite == "boot" for test in job.tests):
         settings["NETPIPE_VM_MEM"] = "10G"  # Their machines' disks are in memory.
     options, count = [f"--{machine}"], min(len(os.sched_getaffinity(0)), 4, len(job.tests))

@@ -95,8 +95,8 @@ def main() -> None:
     command = commands.add_parser("in-guest", help="what `guests` runs in each machine")
     command.set_defaults(work=lambda options: guests.work(options.results))
 
-    command = commands.add_parser("in-shard", help="fail unless the shard has this name")
-    command.set_defaults(work=lambda options: sys.exit(not options.shard.has(options.name)))
+    command = commands.add_parser("in-shard", help="print whether the shard has this name")
+    command.set_defaults(work=lambda options: print(options.shard.has(options.name)))
     command.add_argument("name")
 
     command = commands.add_parser("report", help="sum the table up, and fail if a test has")

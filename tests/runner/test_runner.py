@@ -98,9 +98,13 @@ class Runs(unittest.TestCase):
 
     def test_repeats_run_under_their_kernels_if_they_can(self) -> None:
         repeats = '"6.1::it::passes", "6.1::it::lacks_vlan", "6.12::it::lacks_vlan"'
-        plan = PLAN.replace('quick = [""', f'quick = ["", {repeats}')
-        ended = run("6.1:: 6.12::", "--strict", plan, with_vlans="6.12--light")
+        plan = PLAN.replace("all = [", f"all = [{repeats}, ")
+        ended = run("--sizes all -- 6.1:: 6.12::", "--strict", plan, with_vlans="6.12--light")
         self.assert_run(ended, 0, "6.1::it::lacks_vlan (vlan)", "2 passed, 0 failed, 1 skipped")
+
+        plan = PLAN.replace("quick = [", f"quick = [{repeats}, ")
+        ended = run("6.1:: 6.12::", "--strict", plan, with_vlans="6.12--light")
+        self.assert_run(ended, 1, "FAILED:\n  6.1::it::lacks_vlan", "2 passed, 1 failed")
         self.assert_run(run("passes", "--strict", plan), 0, "1  in 6.1", "1 passed")
 
     def test_a_machine_that_ends_fails_its_tests(self) -> None:
