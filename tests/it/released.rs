@@ -123,23 +123,29 @@ fn state_of_release_0012020a_and_later_is_read_completely() {
 
 #[test]
 fn trunks_and_a_gre_mesh_of_0a6f5ee0_are_restored() {
-    assert_vlans_are_restored("0a6f5ee0", "eth0", "192.0.2.1");
+    assert_vlans_are_restored("0a6f5ee0", "eth0", "192.0.2.1", &["--repair"]);
 }
 
 #[test]
 fn trunks_and_a_gre_mesh_of_cace0272_are_restored() {
-    assert_vlans_are_restored("cace0272", "eth0", "192.0.2.1");
+    assert_vlans_are_restored("cace0272", "eth0", "192.0.2.1", &["--repair"]);
 }
 
 #[test]
 fn trunks_a_gre_mesh_and_a_tenants_vlan_of_a314548d_are_restored() {
     if needs("nftables") {
-        assert_vlans_are_restored("a314548d", "up0", "192.0.2.10");
+        // As at a boot, the card comes before the container, whose port then gets the card's MTU.
+        assert_vlans_are_restored(
+            "a314548d",
+            "up0",
+            "192.0.2.10",
+            &["--host --repair", "--repair"],
+        );
     }
 }
 
 /// The uplink and its address are those of the host that has written the files.
-fn assert_vlans_are_restored(commit: &str, uplink: &str, address: &str) {
+fn assert_vlans_are_restored(commit: &str, uplink: &str, address: &str, repairs: &[&str]) {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }
@@ -158,7 +164,9 @@ fn assert_vlans_are_restored(commit: &str, uplink: &str, address: &str) {
         "ip link add {uplink} up type veth peer name far0; ip link set far0 up
         ip address add {address}/24 dev {uplink}; ip link add trunk0 up type veth peer name far1"
     ));
-    host.netpipe("check --repair").status(0);
+    for options in repairs {
+        host.netpipe(format!("check {options}")).status(0);
+    }
     assert_eq!(export(&host), without_comment(&said("export.yaml")));
 }
 
