@@ -34,8 +34,14 @@ pub fn wait_until_blocked_on_lock(child: &mut Child, class: &str, name: &str) {
     let end = Instant::now() + Duration::from_secs(30);
     loop {
         let open = std::fs::read_dir(&opened).unwrap().flatten();
-        let mut paths = open.filter_map(|fd| std::fs::read_link(fd.path()).ok());
-        if paths.any(|path| path.ends_with(&file)) {
+        let mut locks =
+            open.filter(|fd| std::fs::read_link(fd.path()).is_ok_and(|path| path.ends_with(&file)));
+        // Until its exec is over, the child still has the test's own descriptor, which holds the lock.
+        let is_waiting = |fd: std::fs::DirEntry| {
+            let info = format!("{opened}info/{}", fd.file_name().display());
+            std::fs::read_to_string(info).is_ok_and(|info| !info.contains("lock:"))
+        };
+        if locks.any(is_waiting) {
             return;
         }
         let ended = child.try_wait().unwrap();

@@ -6,7 +6,7 @@ use crate::converge::agent::Agent;
 use crate::dhcp::server::{
     DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
 };
-use crate::support::{fixtures::set_stale_boot_id_in_records, needs};
+use crate::support::{fixtures::set_stale_boot_id_in_records, needs, poll::until};
 
 #[test]
 fn the_port_is_down_until_it_is_secured() {
@@ -45,7 +45,8 @@ fn repair_and_the_agent_restore_port_security() {
     }
     let agent = Agent::start_settled(&host);
     host.sh("nft flush ruleset");
-    agent.wait_for_event("repaired", "port security");
+    // The attachment's own repair may come before that of all tables.
+    until("the agent repairs it", || agent.count_log_lines("port security") > 0);
     assert_secured(&web, &peer);
 }
 
