@@ -57,6 +57,7 @@ def select(messages: Path, plan: Plan, filters: list[str], shard: Shard) -> list
     if unused := plan.unused([test.name for test in tests]):
         raise SystemExit(f"test: the plan names tests that do not exist: {', '.join(unused)}")
 
+    tests = [it for it in tests if plan.size(it.name) != "never"]
     tests = [it for it in tests if any(part in it.name for part in filters or [""])]
     if not tests:
         raise SystemExit(f"test: no test has {' or '.join(filters)} in its name")

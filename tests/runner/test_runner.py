@@ -107,6 +107,10 @@ class Runs(unittest.TestCase):
         self.assert_run(ended, 1, "FAILED:\n  6.1::it::lacks_vlan", "2 passed, 1 failed")
         self.assert_run(run("passes", "--strict", plan), 0, "1  in 6.1", "1 passed")
 
+    def test_a_repeat_can_be_excluded(self) -> None:
+        plan = PLAN.replace('quick = [""', 'never = ["6.1::it::passes"], quick = ["", "6.1::"')
+        self.assert_run(run("passes", "", plan, "6.1--light"), 0, "1 passed, 0 failed, 0 skipped")
+
     def test_a_machine_that_ends_fails_its_tests(self) -> None:
         self.assert_run(
             run("vlan", with_vlans="crash"), 1, "it::lacks_vlan (its machine has ended)"
