@@ -15,6 +15,11 @@ fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlockerAdvice> {
 const CLEAR: &str = "nft flush ruleset; iptables-legacy -w 10 -F; iptables-legacy -w 10 -X; \
     iptables-legacy -w 10 -P FORWARD ACCEPT; iptables-legacy -w 10 -P INPUT ACCEPT";
 
+/// Other tests may hold the lock of the legacy tables, which all namespaces share.
+fn run_fix(fix: &str) {
+    run_shell_script(&fix.replace("tables-legacy ", "tables-legacy -w 10 "));
+}
+
 fn table(family: &str, hook: &str, policy: &str, rules: &str) -> String {
     format!(
         "nft 'table {family} mine {{ chain other {{ ; }}; chain base {{ \
@@ -67,7 +72,7 @@ fn simulator_predicts_bridged_packets_and_its_fix_lets_them_pass() {
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
             assert_eq!(one.reaches(IpFamily::V4, 2, !stops), !stops, "{rules}");
             for obstacle in found.iter().filter(|it| it.is_command) {
-                run_shell_script(&obstacle.fix);
+                run_fix(&obstacle.fix);
                 assert_eq!(obstacles(&flow), [], "{rules}");
                 assert!(one.reaches(IpFamily::V4, 2, true), "{rules}");
             }
@@ -105,7 +110,7 @@ fn simulator_understands_every_port_match_syntax() {
             let found = obstacles(&flow);
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
             for obstacle in &found {
-                run_shell_script(&obstacle.fix);
+                run_fix(&obstacle.fix);
             }
             assert_eq!(obstacles(&flow), [], "{rules}");
         }
