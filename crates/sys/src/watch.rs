@@ -39,13 +39,20 @@ pub const DIRECTORY_CHANGE_MASK: AddWatchFlags = AddWatchFlags::IN_DELETE
     .union(AddWatchFlags::IN_CLOSE_WRITE)
     .union(AddWatchFlags::IN_ATTRIB);
 
+/// Takes one of the user's inotify instances, of which there are 128 by default.
+pub fn open_inotify() -> io::Result<Inotify> {
+    Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).map_err(|errno| match errno {
+        Errno::EMFILE => {
+            io::Error::other("too many open files, or more than fs.inotify.max_user_instances")
+        }
+        _ => errno.into(),
+    })
+}
+
 /// Opens an inotify watch that becomes readable when an entry of the directory is created, deleted,
 /// renamed or modified. Call [`discard_events`] before waiting for the next change.
-///
-/// Each call takes one of the user's inotify instances, of which there are 128 by default
-/// (`max_user_instances` in inotify(7)).
 pub fn open_directory_watch(path: &Path) -> io::Result<Inotify> {
-    let watch = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
+    let watch = open_inotify()?;
     watch.add_watch(path, DIRECTORY_CHANGE_MASK)?;
     Ok(watch)
 }

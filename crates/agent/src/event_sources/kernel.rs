@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{io, thread};
 
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+use nix::sys::inotify::{AddWatchFlags, Inotify, WatchDescriptor};
 
 use crate::inbox::{WorkInbox, WorkKey};
 use crate::queue::EVENT_COALESCE_DELAY;
@@ -113,10 +113,9 @@ struct KernelEventSource {
 /// The returned handle adds namespaces and files to the watch.
 pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<KernelEventWatches>> {
     let failure_message = || "cannot subscribe to the kernel's events".to_owned();
-    let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
     let watches = Arc::new(KernelEventWatches {
         namespaces: Mutex::default(),
-        inotify: Inotify::init(flags).or_fail_with(failure_message)?,
+        inotify: watch::open_inotify().or_fail_with(failure_message)?,
         directories: Mutex::default(),
     });
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::inotify::{AddWatchFlags, Inotify};
 
 const XTABLES_LOCK_DIR: &str = "/run";
 const XTABLES_LOCK_FILE: &str = "xtables.lock";
@@ -34,7 +34,7 @@ struct LockUses {
 
 impl XtablesLockWatcher {
     pub fn start() -> io::Result<Self> {
-        let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
+        let inotify = crate::watch::open_inotify()?;
         // Ignore failure: without /run there is no lock file to watch.
         let _ = inotify.add_watch(XTABLES_LOCK_DIR, AddWatchFlags::IN_CREATE);
 
