@@ -66,31 +66,29 @@ impl Executor<'_> {
         // A wireless NIC can only move together with its radio. Copy the namespace's descriptor,
         // because `netns` borrows the executor.
         let netns = netns.as_fd().try_clone_to_owned().or_fail_with(error_message)?;
-        match nic.original_state.radio {
-            None => {
-                link::move_to_netns_and_rename(
-                    self.host,
-                    nic_link.index,
-                    netns.as_fd(),
-                    &nic.ifname,
-                )
-                .map_err(|error| nic_move_error(error_message(), error))?;
-            }
+        let netns = netns.as_fd();
+        let moved = match nic.original_state.radio {
+            None => link::move_to_netns_and_rename(self.host, nic_link.index, netns, &nic.ifname)
+                .map_err(|error| nic_move_error(error_message(), error)),
             Some(radio) => {
                 let nl80211 = Nl80211Socket::open().or_fail_with(error_message)?;
-                move_wiphy_to_netns(nl80211, radio, netns.as_fd(), &error_message)?;
+                move_wiphy_to_netns(nl80211, radio, netns, &error_message)
             }
-        }
+        };
 
         self.ifindex_cache.clear();
-        self.rename_nic_in_target(nic).map(|()| true)
+        let result = moved.and_then(|()| self.rename_nic_in_target(nic));
+        // The kernel may have moved the NIC before it refused the name.
+        if result.is_err() {
+            self.return_nic_to_host(nic)?;
+        }
+        result.map(|()| true)
     }
 
-    /// Gives the NIC its name in the target, if the move did not. On failure, returns the NIC to
-    /// the host, because the whole step has failed.
+    /// Gives the NIC its name in the target, if the move did not.
     fn rename_nic_in_target(&mut self, nic: &NicMovedIntoTarget) -> Result<()> {
         let error_message = || format!("cannot rename `{}` in the target", nic.ifname);
-        let result = match self.find_nic_by_owner_mark(NetnsSide::Target, nic)? {
+        match self.find_nic_by_owner_mark(NetnsSide::Target, nic)? {
             None => Err(Error::failed(error_message()).with_hint(
                 "another program removed it while netpipe was working: find that program",
             )),
@@ -101,12 +99,7 @@ impl Executor<'_> {
                 &nic.ifname,
             )
             .or_fail_with(error_message),
-        };
-
-        if result.is_err() {
-            self.return_nic_to_host(nic)?;
         }
-        result
     }
 
     /// Moves the NIC back from the target if it is there, and restores its name and configuration
@@ -117,6 +110,7 @@ impl Executor<'_> {
         if self.target.is_some()
             && let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Target, nic)?
         {
+            self.drop_taken_altnames(NetnsSide::Target, nic, &nic_link)?;
             self.move_nic_to_host_netns(nic, &nic_link)?;
         }
 
@@ -130,11 +124,31 @@ impl Executor<'_> {
                 link::set_down_by_index(self.host, nic_link.index).or_fail_with(error_message)?;
                 nic_link.up = false;
             }
+            self.drop_taken_altnames(NetnsSide::Host, nic, &nic_link)?;
             link::set_name(self.host, nic_link.index, &nic.name)
                 .map_err(|error| nic_return_error(nic, error))?;
         }
         restore_nic_config(self.host, nic, &nic_link)?;
         Ok(true)
+    }
+
+    /// A container may have given the NIC alternative names for which the host would refuse it.
+    fn drop_taken_altnames(
+        &mut self,
+        side: NetnsSide,
+        nic: &NicMovedIntoTarget,
+        nic_link: &Link,
+    ) -> Result<()> {
+        let error_message = || format!("cannot return `{}` to the host", nic.name);
+        let mut others = link::list(self.host).or_fail_with(error_message)?;
+        others.retain(|link| link.alias != nic_link.alias);
+        for name in &nic_link.altnames {
+            if name == nic.name.as_str() || others.iter().any(|link| link.has_name(name)) {
+                link::del_altname(self.netlink_for_side(side)?, nic_link.index, name)
+                    .or_fail_with(error_message)?;
+            }
+        }
+        Ok(())
     }
 
     fn move_nic_to_host_netns(&mut self, nic: &NicMovedIntoTarget, nic_link: &Link) -> Result<()> {

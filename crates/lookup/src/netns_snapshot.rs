@@ -181,7 +181,8 @@ impl NetnsSnapshot {
             } else {
                 IfName::eth_numbered(n + 1)
             };
-            if self.link(&name).is_none() && !taken.contains(&name) {
+            let is_used = self.links.iter().any(|link| link.has_name(name.as_str()));
+            if !is_used && !taken.contains(&name) {
                 return name;
             }
             n += 1;

@@ -152,6 +152,22 @@ fn name_collisions_are_handled_when_a_nic_moves_and_returns() {
 }
 
 #[test]
+fn alternative_names_strand_no_nic() {
+    let (host, blue, _lan) = scene();
+    host.sh("ip link property add dev nic0 altname enp5s0 && ip link add lan9 type bridge");
+    blue.sh("ip link add br0 type bridge && ip link property add dev br0 altname eth1");
+    let before = host.snapshot();
+    host.netpipe(format!("{MOVE} -i enp5s0")).status(3).stderr_has("alternative name of `nic0`");
+    before.assert_same(&host.snapshot());
+
+    host.netpipe(MOVE).status(0);
+    blue.sh("ip link property add dev eth2 altname nic0 altname lan9");
+    host.netpipe("detach netns:blue").status(0).stderr("");
+    before.assert_same(&host.snapshot());
+    host.sh("ip link show enp5s0");
+}
+
+#[test]
 fn repair_restores_a_nic_that_was_changed_or_moved_out() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);

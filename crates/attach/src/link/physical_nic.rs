@@ -60,6 +60,11 @@ pub fn validate_and_snapshot_nic(
         return Err(Error::usage(format!("`{name}` has no Ethernet address"))
             .with_hint("only Ethernet and similar interfaces can be moved"));
     };
+    let ifname = &owner.ifname;
+    if *ifname != name && nic.has_name(ifname.as_str()) {
+        return Err(Error::conflict(format!("`{ifname}` is an alternative name of `{name}`"))
+            .with_hint("specify another name with --ifname"));
+    }
     check_nic_unused_by_other_links(ctx, netlink, nic, owner)?;
     nic_users::reject_userspace_ovs_port(ctx, &name)?;
 

@@ -384,10 +384,7 @@ pub fn reject_port_raising_foreign_bridge_mtu(
 /// cannot be read still counts with the MTU of its link.
 fn list_readable_tunnels(ctx: &Context, bridge: &Link) -> Result<Vec<TunnelRecord>> {
     let is_here = |tunnel: &&TunnelRecord| {
-        let name = tunnel.bridge.as_ref().map(IfName::as_str);
-        name.is_some_and(|name| {
-            bridge.name == name || bridge.altnames.iter().any(|altname| altname == name)
-        })
+        tunnel.bridge.as_ref().is_some_and(|name| bridge.has_name(name.as_str()))
     };
     let tunnels = ctx.registry()?.cached_tunnel_records()?;
     Ok(tunnels.iter().filter(is_here).cloned().collect())

@@ -136,6 +136,11 @@ pub const BR_STATE_DISABLED: u8 = 0;
 pub const BR_STATE_FORWARDING: u8 = 3;
 
 impl Link {
+    /// Alternative names count too.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.name == name || self.altnames.iter().any(|other| other == name)
+    }
+
     /// Returns whether the routes to this link's subnets belong in the main table. A link with a
     /// master is excluded, because the master may be a VRF with its own table.
     pub fn is_up_without_master(&self) -> bool {
@@ -431,17 +436,21 @@ pub fn rename_keeping_altname(
     new: &IfName,
 ) -> KernelResult<()> {
     let link = find(netlink, old.as_str())?.ok_or(Errno::ENODEV)?;
-    let builder = || LinkUnspec::new_with_ifindex(link.index);
-    let altname_message = |name: &IfName| builder().alt_ifname([name.as_str()]).build();
 
     // The link may have had the new name before, and still carry it as an alternative name. That
     // would make the kernel refuse the rename.
     if link.altnames.iter().any(|name| name == new.as_str()) {
-        netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
+        del_altname(netlink, link.index, new.as_str())?;
     }
     // Rename first: the old name can become an alternative name only after the rename has freed it.
-    send_setlink(netlink, builder().name(new.as_str()))?;
-    netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
+    set_name(netlink, link.index, new)?;
+    let message = LinkUnspec::new_with_ifindex(link.index).alt_ifname([old.as_str()]).build();
+    netlink.create_object(&RouteNetlinkMessage::NewLinkProp(message))
+}
+
+pub fn del_altname(netlink: &mut NetlinkSocket, index: u32, name: &str) -> KernelResult<()> {
+    let message = LinkUnspec::new_with_ifindex(index).alt_ifname([name]).build();
+    netlink.send_change(&RouteNetlinkMessage::DelLinkProp(message), 0)
 }
 
 pub fn set_hairpin_isolated_or_promisc(
