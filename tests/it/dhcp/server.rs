@@ -85,6 +85,14 @@ impl LoggingProcess {
     }
 }
 
+impl Drop for LoggingProcess {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("a process also wrote: {:#?}", Vec::from_iter(self.lines.try_iter()));
+        }
+    }
+}
+
 fn read(from: impl Read + Send + 'static, say: Sender<String>) {
     thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {
