@@ -189,6 +189,29 @@ impl EngineClient {
         })
     }
 
+    /// Lists the endpoints in networks with netpipe's driver. Unlike the list of containers, it has
+    /// those of a container that is still starting. Returns `None` if the engine is Podman.
+    pub fn list_endpoint_ids(&mut self, interrupt: &Interrupt) -> Result<Option<Vec<String>>> {
+        self.run_request("networks", interrupt, async |api| {
+            if api.is_podman().await? {
+                return Ok(None);
+            }
+            let mut ids = Vec::new();
+            for network in list_networks(api, &[("driver", &[DRIVER_NAME])]).await? {
+                let id = network.id.unwrap_or_default();
+                let response = api.request_json_object_with_timeout(async |client| {
+                    client.inspect_network(&id, None).await
+                });
+                let endpoints = match response.await {
+                    Err(error) if error.is_not_found() => continue,
+                    network => network?.containers.unwrap_or_default(),
+                };
+                ids.extend(endpoints.into_values().filter_map(|endpoint| endpoint.endpoint_id));
+            }
+            Ok(Some(ids))
+        })
+    }
+
     /// Returns whether this Docker is too old for a network without IPv4.
     pub fn is_too_old_for_ipv6_only_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let major =

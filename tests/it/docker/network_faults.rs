@@ -5,8 +5,11 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 use super::network::DriverFixture;
+use crate::checkout::require_env_var;
+use crate::plugin::docker_calls::call_network_driver;
 use crate::support::poll::{until, until_within};
 use crate::support::{TestCommand, fixtures};
 
@@ -254,6 +257,38 @@ fn container_starts_although_the_agent_responds_late() {
     assert!(ended.status.success(), "{ended:?}");
     site.agent.wait_for_line("attached: web eth0");
     site.engine.run_cli("rm -f web").status(0);
+}
+
+/// Before version 28, Docker requests the link before it creates the container's process.
+#[test]
+fn a_slow_start_keeps_its_link_longer_than_an_abandoned_one() {
+    let mut site = DriverFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
+    site.create_network("--internal --subnet 10.102.0.0/24 -o bridge=br102 lan");
+    let directory = site.private.directory();
+    let runtime = directory.join("runtime/netpipe-runc").display().to_string();
+    site.host.sh(&format!(
+        r#"mkfifo {runtime}.go; touch {runtime}; chmod +x {runtime}
+        echo '#!/bin/sh
+        case "$*" in *" create "*) cat $0.go;; esac; exec runc "$@"' >{runtime}"#
+    ));
+    let line = format!(
+        "-H {} run --rm --runtime netpipe --network lan local/busybox true",
+        site.engine.url
+    );
+    let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
+    site.host.sh("until ip link | grep -q npi; do sleep 0.02; done");
+
+    let network = site.engine.run_cli("network inspect lan").json()[0]["Id"].clone();
+    let abandoned = json!({
+        "NetworkID": network, "EndpointID": "f".repeat(64),
+        "Interface": { "Address": "10.102.0.99/24" },
+    });
+    call_network_driver(&directory.join("plugins/netpipe.sock"), "CreateEndpoint", &abandoned);
+    site.restart_agent("");
+    site.host.sh("while ip link | grep -q npifff; do sleep 0.2; done");
+    site.host.sh(&format!("echo >{runtime}.go"));
+    let ended = begun.wait_with_output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
 }
 
 #[test]

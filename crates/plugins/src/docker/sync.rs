@@ -151,6 +151,13 @@ impl DockerDriver {
             previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
         let mut overdue = expired_check.map_or_default(|check| check.found);
 
+        if !endpoints.is_empty() {
+            match ctx.connect_engine()?.list_endpoint_ids(&ctx.interrupt)? {
+                // A start can take longer than any grace period.
+                Some(known) => overdue.endpoints.retain(|id| !known.contains(id)),
+                None => endpoints.clear(),
+            }
+        }
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
         }
