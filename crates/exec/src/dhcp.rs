@@ -135,6 +135,11 @@ impl Executor<'_> {
         self.host
     }
 
+    pub fn list_host_ips(&mut self) -> Result<Vec<IpAddr>> {
+        let addresses = addr::list(self.host).or_fail_with(|| "cannot list addresses".into())?;
+        Ok(addresses.iter().map(|address| address.ip.ip()).collect())
+    }
+
     fn require_ifindex(&mut self, side: NetnsSide, dev: &IfName) -> Result<u32> {
         self.cached_ifindex(side, dev)?.or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
@@ -276,10 +281,13 @@ impl Executor<'_> {
             may_fall_back = false;
         }
 
+        // Any other client declines the host's address instead, so that it gets another.
+        let host_addresses = if sends_from_own_link { Vec::new() } else { self.list_host_ips()? };
         let lease = self.run_in_client_netns(client, |client_config| {
             dhcp::request_lease(
                 client_config,
                 previous_address,
+                &host_addresses,
                 duration_until(deadline),
                 may_fall_back,
                 interrupt,

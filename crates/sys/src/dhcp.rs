@@ -15,7 +15,7 @@ mod socket;
 
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
@@ -49,14 +49,16 @@ pub enum DynamicAddressResponse {
 pub fn request_lease(
     client_config: &Dhcp4ClientConfig,
     previous_address: Option<Ipv4Addr>,
+    host_addresses: &[IpAddr],
     timeout: Duration,
     stop_on_silence: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
+    let previous_address = previous_address.filter(|ip| !host_addresses.contains(&(*ip).into()));
     let request = LeaseRequest { previous_address, timeout, stop_on_silence };
     let mut acquisition = new_delayed_lease_acquisition(request, Duration::ZERO)?;
     let outcome = run_dhcp_exchange_on_new_socket(client_config, interrupt, async |socket| {
-        acquire_lease(&mut acquisition, client_config, socket).await
+        acquire_lease(&mut acquisition, client_config, socket, host_addresses).await
     })?;
 
     match outcome {

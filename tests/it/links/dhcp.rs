@@ -32,6 +32,31 @@ fn an_ipvlan_gets_a_lease_through_its_parent_nic() {
 }
 
 #[test]
+fn no_lease_has_the_hosts_own_address() {
+    if !needs("ipvlan") || !needs("macvlan") {
+        return;
+    }
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
+    host.sh("ip address add 10.0.0.50/24 dev nic0");
+    let reserved = "--dhcp-host=02:00:00:00:00:10,10.0.0.49 --dhcp-sequential-ip";
+    let server =
+        start_dnsmasq(&host, &lan, &format!("--dhcp-range=10.0.0.50,10.0.0.60 {reserved}"));
+    host.netpipe("attach netns:blue nic0 dhcp").status(0);
+    server.wait_for_line("DHCPDECLINE(eth0) 10.0.0.50");
+    assert!(!blue.sh("ip address").contains("10.0.0.50/"));
+    host.netpipe("detach netns:blue").status(0);
+
+    host.sh("ip address add 10.0.0.49/24 dev nic0");
+    host.netpipe("attach netns:blue ipvlan:nic0 dhcp --dhcp-timeout 5")
+        .status(1)
+        .stderr_has("this host's own 10.0.0.49");
+    assert!(
+        !host.sh(&format!("cat {}/dnsmasq.leases", host.directory().display())).contains("0.49")
+    );
+}
+
+#[test]
 fn a_macvlan_gets_a_lease_from_the_lan() {
     if !needs("macvlan") {
         return;

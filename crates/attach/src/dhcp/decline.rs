@@ -14,7 +14,7 @@ use netpipe_plan::lease;
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::Mac;
+use netpipe_spec::{LinkKind, Mac};
 use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse, RETRY_DELAY};
 
 /// A leased address that must be declined, and the error to report if no other address arrives.
@@ -37,6 +37,17 @@ pub fn probe_leased_ipv4_for_conflict(
         return Ok(None);
     };
     let ip = IpAddr::V4(dhcp_lease.address);
+    // The host does not hear the probes of a macvlan or ipvlan.
+    if matches!(record.kind, LinkKind::Macvlan | LinkKind::Ipvlan)
+        && executor.list_host_ips()?.contains(&ip)
+    {
+        let error = Error::conflict("it is an address of this host itself")
+            .with_hint("take it out of the DHCP server's range");
+        return Ok(Some(LeasedAddressConflict {
+            ip,
+            error: address_in_use_error(ip, None, error),
+        }));
+    }
     let Some(mac) = executor.probe_for_ip_conflict(&lease::dhcp_client_identity(record), ip)?
     else {
         return Ok(None);

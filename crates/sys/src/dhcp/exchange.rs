@@ -3,7 +3,7 @@
 //! during suspend, as the server's clock does.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -41,6 +41,7 @@ pub(super) async fn acquire_lease(
     acquisition: &mut Acquisition,
     client_config: &Dhcp4ClientConfig,
     socket: &ClientSocket,
+    host_addresses: &[IpAddr],
 ) -> Result<AcquisitionOutcome> {
     loop {
         match acquisition.next_step(read_boottime_clock()?, random_u32()) {
@@ -51,6 +52,7 @@ pub(super) async fn acquire_lease(
             }
             AcquisitionStep::ListenUntil(time) => {
                 if let Some(reply) = receive_reply_before_deadline(socket, time).await?
+                    && let reply = reply.refuse_host_addresses(host_addresses)
                     && let Some(lease) = acquisition.receive(reply, read_boottime_clock()?)
                 {
                     return Ok(AcquisitionOutcome::Leased(lease));

@@ -2,7 +2,7 @@
 //! fields keep the RFC's names: `xid` is the transaction id, `ciaddr` the address that the client
 //! has, `yiaddr` the one that it is given, `siaddr` a server's, and `chaddr` the client's MAC.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 
 use super::lease::{Dhcp4ClientConfig, Dhcp4Lease};
@@ -155,6 +155,19 @@ pub(super) enum Answer {
 }
 
 impl ServerReply {
+    /// A request for the host's address would already end the host's own lease.
+    pub(super) fn refuse_host_addresses(mut self, addresses: &[IpAddr]) -> Self {
+        if let Answer::Offer(lease) | Answer::Ack(lease) = &self.answer
+            && addresses.contains(&lease.address.into())
+        {
+            self.answer = Answer::Unusable(format!(
+                "server {} offered this host's own {}, perhaps because an ipvlan has the host's MAC",
+                lease.server, lease.address
+            ));
+        }
+        self
+    }
+
     /// Returns `None` if `bytes` is no DHCP message from a server.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.get(MAGIC_COOKIE_FIELD)? != MAGIC_COOKIE || bytes[0] != BOOTREPLY {

@@ -175,7 +175,7 @@ impl Dhcp4RenewalClient {
                     break renewal.renew_when_due(client_config, socket).await?;
                 }
                 Dhcp4ClientState::Acquiring(acquisition) => {
-                    let outcome = acquire_lease(acquisition, client_config, socket).await?;
+                    let outcome = acquire_lease(acquisition, client_config, socket, &[]).await?;
                     if let AcquisitionOutcome::Leased(lease) = outcome {
                         break Some(lease);
                     }
