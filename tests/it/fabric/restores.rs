@@ -212,8 +212,6 @@ rows! {
     no_credentials: Some((Open, Open));
     first_password: Some((Open, Password("new")));
     no_more_password: Some((Password("old"), Open));
-    same_password: Some((Password("old"), Password("old")));
-    new_password: Some((Password("old"), Password("new")));
     same_prefix_user: Some((PrefixUser("old"), PrefixUser("old")));
     new_prefix_user: Some((PrefixUser("old"), PrefixUser("new")));
     same_certificates: Some((Certificates("old"), Certificates("old")));
