@@ -1,8 +1,7 @@
 //! A site under load does not notice when the agent, the DNS server or the store restarts, is killed or hangs.
 //!
 //! The upstream DNS server answers every name, so a leaked query shows as a wrong answer. No answer may be wrong, and
-//! no request may fail at a restart or kill. `--nocapture` prints the counts. CI runs a shorter form with longer
-//! timeouts, because other tests share the processors.
+//! no request may fail at a restart or kill. `--nocapture` prints the counts.
 
 mod requests;
 mod scene;
@@ -10,9 +9,7 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
-use requests::{
-    AGENTLESS_CLIENTS, ALL_CLIENTS, ClientProgress, ONE_CLIENT_PER_KIND, ResponseGrade,
-};
+use requests::{AGENTLESS_CLIENTS, ALL_CLIENTS, ClientProgress, ResponseGrade};
 use scene::{SiteUnderLoad, WAIT_TIMEOUT};
 
 use crate::checkout;
@@ -84,38 +81,21 @@ impl Victim {
     }
 }
 
-fn restarts_and_kills(site: &SiteUnderLoad, victims: &[Victim], clients: &str, rounds: usize) {
+fn restarts_and_kills(site: &SiteUnderLoad, victims: &[Victim], rounds: usize) {
     for victim in victims {
         let what = format!("{rounds} restarts and {rounds} kills of {}", victim.name);
-        site.run_and_grade_requests(ResponseGrade::Right, &what, clients, || {
+        site.run_and_grade_requests(ResponseGrade::Right, &what, ALL_CLIENTS, || {
             for fault in [victim.restart, "kill -KILL $pid"].repeat(rounds) {
-                site.wait_for_client_progress(clients, ClientProgress::AnyRequest);
+                site.wait_for_client_progress(ALL_CLIENTS, ClientProgress::AnyRequest);
                 victim.suffers(site, fault);
             }
         });
     }
 }
 
-fn names_resolve_without_the_agent(site: &SiteUnderLoad) {
-    let h1 = &site.hosts[0];
-    site.run_and_grade_requests(ResponseGrade::Right, "a stopped agent", AGENTLESS_CLIENTS, || {
-        h1.sh(STOP_AGENT);
-    });
-    h1.sh("systemctl is-active netpipe-agent && exit 1; systemctl start netpipe-agent");
-}
-
-#[test]
-fn two_restarts_and_kills_of_each_process_lose_no_request() {
-    // Beside other tests, a process may take longer to start than the 5 seconds for which musl waits.
-    let site = SiteUnderLoad::start(checkout::netpipe_binary(), "timeout:20 attempts:5");
-    restarts_and_kills(&site, &VICTIMS, ONE_CLIENT_PER_KIND, 2);
-    names_resolve_without_the_agent(&site);
-    site.assert_no_failures();
-}
-
 fn restart_and_kill_twenty_times(victims: &[Victim]) {
     let site = SiteUnderLoad::start(checkout::netpipe_binary(), "");
-    restarts_and_kills(&site, victims, ALL_CLIENTS, 20);
+    restarts_and_kills(&site, victims, 20);
     site.hosts[0].until("netpipe check && netpipe fabric status");
     site.hosts[0].assert_no_failed_units();
     site.assert_no_failures();

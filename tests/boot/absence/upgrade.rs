@@ -1,10 +1,11 @@
 //! Running containers keep their DNS through an upgrade and a rollback, and return to Docker's after an uninstall.
 
 use super::requests::{
-    ALL_CLIENTS, LOCAL_BACKEND_IP, PUBLIC_DNS_NAME, ResponseGrade, WILDCARD_DNS_ADDRESS,
+    AGENTLESS_CLIENTS, ALL_CLIENTS, LOCAL_BACKEND_IP, PUBLIC_DNS_NAME, ResponseGrade,
+    WILDCARD_DNS_ADDRESS,
 };
 use super::scene::SiteUnderLoad;
-use super::{names_resolve_without_the_agent, restarts_and_kills};
+use super::{STOP_AGENT, VICTIMS, restarts_and_kills};
 use crate::machine::Machine;
 use crate::release::Release;
 use crate::ssh::set_up_ssh;
@@ -22,6 +23,14 @@ fn docker_answers(host: &Machine, local: (&str, &str)) {
     }
 }
 
+fn names_resolve_without_the_agent(site: &SiteUnderLoad) {
+    let h1 = &site.hosts[0];
+    site.run_and_grade_requests(ResponseGrade::Right, "a stopped agent", AGENTLESS_CLIENTS, || {
+        h1.sh(STOP_AGENT);
+    });
+    h1.sh("systemctl is-active netpipe-agent && exit 1; systemctl start netpipe-agent");
+}
+
 #[test]
 fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     let (old, release) = (Release::previous(), Release::current());
@@ -37,7 +46,7 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     site.wait_until_healthy();
     names_resolve_without_the_agent(&site);
     site.wait_until_healthy();
-    restarts_and_kills(&site, &super::VICTIMS, ALL_CLIENTS, 1);
+    restarts_and_kills(&site, &VICTIMS, 1);
 
     old.install(h1);
     h1.sh("netpipe setup");
