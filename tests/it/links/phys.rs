@@ -1,6 +1,7 @@
 //! NICs that move into a target and back to the host. A veth stands in for the NIC; `phys_hardware`
 //! tests real ones.
 
+use crate::support::poll::until;
 use crate::support::{Container, Host, TestCommand, tcp_transfer};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
@@ -350,8 +351,11 @@ fn dry_run_shows_the_restore_of_a_nic_already_back_on_the_host() {
     }
     assert!(!dry.contains("nsenter") && !dry.contains("netns"), "{dry}");
     host.netpipe("detach netns:blue").status(0).stderr("");
-    let bare = |text: &str| text.replace("ifindex", "");
-    assert_eq!(bare(&host.sh(seen)), bare(&before));
+    // The kernel may notice the carrier only a second later.
+    until(&before, || {
+        let now = host.sh(seen);
+        if now == before { Ok(()) } else { Err(now) }
+    });
 }
 
 #[test]
