@@ -132,7 +132,7 @@ impl Executor<'_> {
         Ok(true)
     }
 
-    /// A container may have given the NIC alternative names for which the host would refuse it.
+    /// A container may have given the NIC alternative names that block its return, or its next move.
     fn drop_taken_altnames(
         &mut self,
         side: NetnsSide,
@@ -143,7 +143,9 @@ impl Executor<'_> {
         let mut others = link::list(self.host).or_fail_with(error_message)?;
         others.retain(|link| link.alias != nic_link.alias);
         for name in &nic_link.altnames {
-            if name == nic.name.as_str() || others.iter().any(|link| link.has_name(name)) {
+            if [nic.name.as_str(), nic.ifname.as_str()].contains(&name.as_str())
+                || others.iter().any(|link| link.has_name(name))
+            {
                 link::del_altname(self.netlink_for_side(side)?, nic_link.index, name)
                     .or_fail_with(error_message)?;
             }

@@ -162,10 +162,12 @@ fn alternative_names_strand_no_nic() {
     before.assert_same(&host.snapshot());
 
     host.netpipe(MOVE).status(0);
-    blue.sh("ip link property add dev eth2 altname nic0 altname lan9");
+    blue.sh("ip link set eth2 down; ip link set eth2 name lan");
+    blue.sh("ip link property add dev lan altname nic0 altname lan9 altname eth2");
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
     host.sh("ip link show enp5s0");
+    host.netpipe(MOVE).status(0);
 }
 
 #[test]
