@@ -135,11 +135,6 @@ impl Executor<'_> {
         self.host
     }
 
-    pub fn list_host_ips(&mut self) -> Result<Vec<IpAddr>> {
-        let addresses = addr::list(self.host).or_fail_with(|| "cannot list addresses".into())?;
-        Ok(addresses.iter().map(|address| address.ip.ip()).collect())
-    }
-
     fn require_ifindex(&mut self, side: NetnsSide, dev: &IfName) -> Result<u32> {
         self.cached_ifindex(side, dev)?.or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
@@ -282,7 +277,8 @@ impl Executor<'_> {
         }
 
         // Any other client declines the host's address instead, so that it gets another.
-        let host_addresses = if sends_from_own_link { Vec::new() } else { self.list_host_ips()? };
+        let host_addresses =
+            if sends_from_own_link { Vec::new() } else { addr::list_ips(self.host)? };
         let lease = self.run_in_client_netns(client, |client_config| {
             dhcp::request_lease(
                 client_config,
@@ -650,6 +646,7 @@ pub fn build_dhcp4_client_config(
         mac: client.mac,
         id: client.id.clone(),
         hostname: client.hostname.as_ref().map(ToString::to_string),
+        is_ipvlan: false,
     }
 }
 

@@ -11,6 +11,7 @@ use rtnetlink::AddressMessageBuilder;
 
 use crate::firewall::IpFamily;
 use crate::netlink::{KernelResult, NetlinkSocket};
+use netpipe_base::{Result, ResultExt};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InterfaceAddress {
@@ -42,6 +43,11 @@ impl InterfaceAddress {
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
     dump_all(netlink, "addresses", AddressFamily::Unspec)
+}
+
+pub fn list_ips(netlink: &mut NetlinkSocket) -> Result<Vec<IpAddr>> {
+    let addresses = list(netlink).or_fail_with(|| "cannot list addresses".into())?;
+    Ok(addresses.iter().map(|address| address.ip.ip()).collect())
 }
 
 fn dump_all(

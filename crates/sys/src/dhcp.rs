@@ -58,7 +58,7 @@ pub fn request_lease(
     let request = LeaseRequest { previous_address, timeout, stop_on_silence };
     let mut acquisition = new_delayed_lease_acquisition(request, Duration::ZERO)?;
     let outcome = run_dhcp_exchange_on_new_socket(client_config, interrupt, async |socket| {
-        acquire_lease(&mut acquisition, client_config, socket, host_addresses).await
+        acquire_lease(&mut acquisition, client_config, socket, || Ok(host_addresses.into())).await
     })?;
 
     match outcome {

@@ -15,6 +15,7 @@ use netpipe_registry::AddressConflict;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Mac};
+use netpipe_sys::addr;
 use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse, RETRY_DELAY};
 
 /// A leased address that must be declined, and the error to report if no other address arrives.
@@ -24,22 +25,18 @@ pub struct LeasedAddressConflict {
 }
 
 /// Probes the leased DHCPv4 address, and returns a reason to decline it if another machine answers.
-/// Does nothing with `--no-probe`.
 pub fn probe_leased_ipv4_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
 ) -> Result<Option<LeasedAddressConflict>> {
-    if record.leasing.no_probe {
-        return Ok(None);
-    }
     let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor) else {
         return Ok(None);
     };
     let ip = IpAddr::V4(dhcp_lease.address);
     // The host does not hear the probes of a macvlan or ipvlan.
     if matches!(record.kind, LinkKind::Macvlan | LinkKind::Ipvlan)
-        && executor.list_host_ips()?.contains(&ip)
+        && addr::list_ips(executor.host_netlink())?.contains(&ip)
     {
         let error = Error::conflict("it is an address of this host itself")
             .with_hint("take it out of the DHCP server's range");
@@ -47,6 +44,9 @@ pub fn probe_leased_ipv4_for_conflict(
             ip,
             error: address_in_use_error(ip, None, error),
         }));
+    }
+    if record.leasing.no_probe {
+        return Ok(None);
     }
     let Some(mac) = executor.probe_for_ip_conflict(&lease::dhcp_client_identity(record), ip)?
     else {

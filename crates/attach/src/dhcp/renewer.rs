@@ -31,6 +31,7 @@ use netpipe_spec::Target;
 use netpipe_sys::dhcp::renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::dhcp::{Dhcp4Lease, DynamicAddressResponse};
 use netpipe_sys::link_monitor::LinkMonitor;
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{link, slaac, watch};
 
 /// How long to wait for the link-local address that DHCPv6 requests are sent from.
@@ -166,8 +167,6 @@ impl LeaseRenewer {
     }
 
     fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
-        // The DHCP client wakes up when one of these file descriptors is readable, and then reports
-        // `Woken`.
         let mut watched_fds = vec![self.link_monitor.as_fd()];
         watched_fds.extend(self.exit_watch.as_ref().map(OwnedFd::as_fd));
         if let RenewerMode::Agent(agent_socket) = &self.mode {
@@ -283,7 +282,6 @@ impl LeaseRenewer {
             return Ok(next_step);
         }
 
-        // A *binding* is the DHCP client's view of the lease that it renews.
         let binding =
             self.record.leasing.leases_of_kind(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
         // If the offered address was declined, the record now has another address, and the DHCP
@@ -427,8 +425,11 @@ fn start_dhcp_client(
     let client = dhcp_client_identity(record);
     let wants = |kind| record.leasing.requested_kinds.contains(&kind);
 
+    let host = client.by_nic.is_some().then(NetlinkSocket::open).transpose();
+    let host = host.or_fail_with(|| "cannot open a netlink socket".into())?;
     let v4 = wants(LeaseKind::Dhcp).then(|| {
-        let config = build_dhcp4_client_config(&client, &record.owner.ifname, link_index);
+        let mut config = build_dhcp4_client_config(&client, &record.owner.ifname, link_index);
+        config.is_ipvlan = host.is_some();
         let binding = unexpired_leases(record, LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
         (config, binding)
     });
@@ -444,7 +445,7 @@ fn start_dhcp_client(
                 unexpired_leases(record, LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
             v6 = Some((build_dhcp6_client_config(&client, link_index, source), binding));
         }
-        DhcpRenewalClient::start(v4, v6)
+        DhcpRenewalClient::start(v4, v6, host)
     })?
 }
 

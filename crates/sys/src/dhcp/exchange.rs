@@ -41,7 +41,7 @@ pub(super) async fn acquire_lease(
     acquisition: &mut Acquisition,
     client_config: &Dhcp4ClientConfig,
     socket: &ClientSocket,
-    host_addresses: &[IpAddr],
+    mut host_addresses: impl FnMut() -> Result<Vec<IpAddr>>,
 ) -> Result<AcquisitionOutcome> {
     loop {
         match acquisition.next_step(read_boottime_clock()?, random_u32()) {
@@ -52,7 +52,7 @@ pub(super) async fn acquire_lease(
             }
             AcquisitionStep::ListenUntil(time) => {
                 if let Some(reply) = receive_reply_before_deadline(socket, time).await?
-                    && let reply = reply.refuse_host_addresses(host_addresses)
+                    && let reply = reply.refuse_host_addresses(&host_addresses()?)
                     && let Some(lease) = acquisition.receive(reply, read_boottime_clock()?)
                 {
                     return Ok(AcquisitionOutcome::Leased(lease));

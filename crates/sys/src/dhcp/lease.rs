@@ -13,6 +13,8 @@ pub struct Dhcp4ClientConfig {
     pub mac: Mac,
     pub id: DhcpClientId,
     pub hostname: Option<String>,
+    /// Such a link has the host's MAC, and gets only broadcasts until it has an address.
+    pub is_ipvlan: bool,
 }
 
 impl Dhcp4ClientConfig {

@@ -25,9 +25,12 @@ const DHCPRELEASE: u8 = 7;
 const BOOTREQUEST: u8 = 1;
 const BOOTREPLY: u8 = 2;
 
+const BROADCAST_FLAG: [u8; 2] = [0x80, 0];
+
 // The positions of a message's fixed fields (RFC 2131 figure 1).
 const XID_FIELD: Range<usize> = 4..8;
 const SECS_FIELD: Range<usize> = 8..10;
+const FLAGS_FIELD: Range<usize> = 10..12;
 const CIADDR_FIELD: Range<usize> = 12..16;
 const YIADDR_FIELD: Range<usize> = 16..20;
 const SIADDR_FIELD: Range<usize> = 20..24;
@@ -111,6 +114,9 @@ impl ClientMessage {
         bytes[..3].copy_from_slice(&[BOOTREQUEST, 1, 6]);
         bytes[XID_FIELD].copy_from_slice(&self.xid.to_be_bytes());
         bytes[SECS_FIELD].copy_from_slice(&self.secs.to_be_bytes());
+        if client_config.is_ipvlan && ciaddr.is_none() {
+            bytes[FLAGS_FIELD].copy_from_slice(&BROADCAST_FLAG);
+        }
         bytes[CIADDR_FIELD].copy_from_slice(&ciaddr.unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
         bytes[CHADDR_MAC_FIELD].copy_from_slice(&client_config.mac.0);
         bytes[MAGIC_COOKIE_FIELD].copy_from_slice(&MAGIC_COOKIE);
@@ -263,6 +269,7 @@ mod tests {
             mac: Mac([2, 0, 0, 0, 0, 1]),
             id: "web".parse().unwrap(),
             hostname: Some("web".into()),
+            is_ipvlan: false,
         };
         let xid = 7;
         let secs = 0;

@@ -54,6 +54,7 @@ fn client_requests_round_trip() {
             mac: Mac(generator.gen_byte_array()),
             id: DhcpClientId::from_opaque_bytes(&generator.gen_vec(200, ValueGenerator::gen_byte)),
             hostname: generator.gen_option(|generator| generator.gen_string(253, "a-.")),
+            is_ipvlan: false,
         };
         let address = generator.gen_ipv4();
         let server = generator.gen_ipv4();

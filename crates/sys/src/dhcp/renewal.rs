@@ -19,7 +19,9 @@ use super::{
     Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, RETRY_DELAY, run_dhcp_exchange_on_new_socket,
     wait_for_interrupt,
 };
+use crate::addr;
 use crate::dhcp6::{Dhcp6Binding, Dhcp6ClientConfig, Dhcp6Lease, Dhcp6RenewalClient};
+use crate::netlink::NetlinkSocket;
 use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result};
@@ -52,15 +54,16 @@ pub struct DhcpRenewalClient {
 
 impl DhcpRenewalClient {
     /// Starts a client for each family that is `Some`. A client without a binding, that is, without
-    /// a current lease, first requests a new lease.
+    /// a current lease, first requests a new lease. It takes no address that `host` lists.
     pub fn start(
         v4: Option<(Dhcp4ClientConfig, Option<Dhcp4Binding>)>,
         v6: Option<(Dhcp6ClientConfig<'_>, Option<Dhcp6Binding>)>,
+        host: Option<NetlinkSocket>,
     ) -> Result<Self> {
         let runtime = new_current_thread_runtime()?;
         let (v4, v6) = runtime.block_on(async {
             let v4 = v4
-                .map(|(client_config, binding)| Dhcp4RenewalClient::start(client_config, binding))
+                .map(|(config, binding)| Dhcp4RenewalClient::start(config, binding, host))
                 .transpose()?;
             let v6 = match v6 {
                 Some((client_config, binding)) => {
@@ -139,6 +142,7 @@ struct Dhcp4RenewalClient {
     client_config: Dhcp4ClientConfig,
     socket: ClientSocket,
     state: Dhcp4ClientState,
+    host: Option<NetlinkSocket>,
 }
 
 enum Dhcp4ClientState {
@@ -157,25 +161,31 @@ impl Dhcp4ClientState {
 }
 
 impl Dhcp4RenewalClient {
-    fn start(client_config: Dhcp4ClientConfig, binding: Option<Dhcp4Binding>) -> Result<Self> {
+    fn start(
+        client_config: Dhcp4ClientConfig,
+        binding: Option<Dhcp4Binding>,
+        host: Option<NetlinkSocket>,
+    ) -> Result<Self> {
         // Now the error can still be reported to the user.
         require_permission_to_bind_dhcp_port(&client_config)?;
         Ok(Self {
             socket: ClientSocket::open(&client_config)?,
             client_config,
             state: Dhcp4ClientState::new(binding, Duration::ZERO)?,
+            host,
         })
     }
 
     async fn run_until_event(&mut self) -> Result<DhcpClientEvent> {
-        let Self { client_config, socket, state } = self;
+        let Self { client_config, socket, state, host } = self;
         let lease = loop {
             match state {
                 Dhcp4ClientState::Bound(renewal) => {
                     break renewal.renew_when_due(client_config, socket).await?;
                 }
                 Dhcp4ClientState::Acquiring(acquisition) => {
-                    let outcome = acquire_lease(acquisition, client_config, socket, &[]).await?;
+                    let taken = || host.as_mut().map_or(Ok(Vec::new()), addr::list_ips);
+                    let outcome = acquire_lease(acquisition, client_config, socket, taken).await?;
                     if let AcquisitionOutcome::Leased(lease) = outcome {
                         break Some(lease);
                     }
