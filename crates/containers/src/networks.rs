@@ -80,8 +80,6 @@ impl ListedNetwork {
             _ => HashMap::new(),
         };
         let name = network.name?;
-        // With the `tenant` option, the registered network has the Docker network's own name. A
-        // `network` option takes precedence below.
         let tenant_network = options.contains_key(TENANT_OPTION).then(|| name.clone());
         let pools = network.ipam.and_then(|ipam| ipam.config).into_iter().flatten();
 
@@ -96,21 +94,25 @@ impl ListedNetwork {
     }
 }
 
+#[derive(Default)]
+pub struct Endpoints {
+    pub ids: Vec<String>,
+    pub ips: Vec<IpAddr>,
+}
+
+fn uses_netpipe(network: &Network) -> bool {
+    let ipam_driver = network.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
+    [network.driver.as_deref(), ipam_driver].contains(&Some(DRIVER_NAME))
+}
+
 impl EngineClient {
-    /// Lists the names of the networks that use `plugin` as their network driver or IPAM driver.
+    /// Lists the names of the networks that use netpipe as their network driver or IPAM driver.
     /// Returns `None` if the request fails.
-    pub fn list_networks_using_plugin(
-        &mut self,
-        plugin: &str,
-        interrupt: &Interrupt,
-    ) -> Option<Vec<String>> {
+    pub fn list_networks_using_plugin(&mut self, interrupt: &Interrupt) -> Option<Vec<String>> {
         let result =
             self.run_request(NO_SUBJECT, interrupt, async |api| list_networks(api, &[]).await);
         let mut networks = result.ok()?;
-        networks.retain(|network| {
-            let ipam_driver = network.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
-            [network.driver.as_deref(), ipam_driver].contains(&Some(plugin))
-        });
+        networks.retain(uses_netpipe);
         Some(networks.into_iter().filter_map(|network| network.name).collect())
     }
 
@@ -178,7 +180,6 @@ impl EngineClient {
     ) -> Result<Option<Vec<ListedNetwork>>> {
         // The name filter is a regular expression. Quoting with `\Q…\E` is safe, because names
         // contain no backslash.
-        // Without a name, the pattern is empty and matches every network.
         let name_pattern = name.map_or_default(|name| format!("^\\Q{name}\\E$"));
         self.run_request("networks", interrupt, async |api| {
             if api.is_podman().await? {
@@ -189,15 +190,16 @@ impl EngineClient {
         })
     }
 
-    /// Lists the endpoints in networks with netpipe's driver. Unlike the list of containers, it has
+    /// Lists the endpoints in networks that use netpipe. Unlike the list of containers, it has
     /// those of a container that is still starting. Returns `None` if the engine is Podman.
-    pub fn list_endpoint_ids(&mut self, interrupt: &Interrupt) -> Result<Option<Vec<String>>> {
+    pub fn list_endpoints(&mut self, interrupt: &Interrupt) -> Result<Option<Endpoints>> {
         self.run_request("networks", interrupt, async |api| {
             if api.is_podman().await? {
                 return Ok(None);
             }
-            let mut ids = Vec::new();
-            for network in list_networks(api, &[("driver", &[DRIVER_NAME])]).await? {
+            let mut known = Endpoints::default();
+            let networks = list_networks(api, &[]).await?;
+            for network in networks.into_iter().filter(uses_netpipe) {
                 let id = network.id.unwrap_or_default();
                 let response = api.request_json_object_with_timeout(async |client| {
                     client.inspect_network(&id, None).await
@@ -206,9 +208,14 @@ impl EngineClient {
                     Err(error) if error.is_not_found() => continue,
                     network => network?.containers.unwrap_or_default(),
                 };
-                ids.extend(endpoints.into_values().filter_map(|endpoint| endpoint.endpoint_id));
+                for endpoint in endpoints.into_values() {
+                    known.ids.extend(endpoint.endpoint_id);
+                    for text in [endpoint.ipv4_address, endpoint.ipv6_address].iter().flatten() {
+                        known.ips.extend(text.parse().map(|ip: IpNetwork| ip.ip()));
+                    }
+                }
             }
-            Ok(Some(ids))
+            Ok(Some(known))
         })
     }
 

@@ -261,7 +261,7 @@ fn container_starts_although_the_agent_responds_late() {
 
 /// Before version 28, Docker requests the link before it creates the container's process.
 #[test]
-fn a_slow_start_keeps_its_link_longer_than_an_abandoned_one() {
+fn a_slow_start_keeps_its_link_and_address() {
     let mut site = DriverFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     site.create_network("--internal --subnet 10.102.0.0/24 -o bridge=br102 lan");
     let directory = site.private.directory();
@@ -271,12 +271,19 @@ fn a_slow_start_keeps_its_link_longer_than_an_abandoned_one() {
         echo '#!/bin/sh
         case "$*" in *" create "*) cat $0.go;; esac; exec runc "$@"' >{runtime}"#
     ));
-    let line = format!(
-        "-H {} run --rm --runtime netpipe --network lan local/busybox true",
-        site.engine.url
-    );
+    for line in [
+        "network create --ipam-driver netpipe --subnet 10.103.0.0/24 own",
+        "create --name web --runtime netpipe --network lan local/busybox sleep 600",
+        "network connect own web",
+    ] {
+        site.engine.run_cli(line).status(0);
+    }
+    let line = format!("-H {} start web", site.engine.url);
     let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
-    site.host.sh("until ip link | grep -q npi; do sleep 0.02; done");
+    for name in ["lan", "own"] {
+        let inspect = || site.engine.run_cli(&format!("network inspect {name}"));
+        until("no endpoint", || inspect().out.contains("EndpointID"));
+    }
 
     let network = site.engine.run_cli("network inspect lan").json()[0]["Id"].clone();
     let abandoned = json!({
@@ -289,6 +296,7 @@ fn a_slow_start_keeps_its_link_longer_than_an_abandoned_one() {
     site.host.sh(&format!("echo >{runtime}.go"));
     let ended = begun.wait_with_output().unwrap();
     assert!(ended.status.success(), "{ended:?}");
+    site.host.netpipe("ip list").stdout_has("10.103.0.2");
 }
 
 #[test]

@@ -8,7 +8,6 @@ use super::claim_dns_names_or_withhold_taken_ones;
 use super::engine_view::{EngineContainerListing, list_containers_by_engine};
 use super::migrate;
 use netpipe_base::Result;
-use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_containers::{EngineClient, ListedContainer};
 use netpipe_context::Context;
 use netpipe_spec::NetworkName;
@@ -90,7 +89,7 @@ fn map_engine_networks_to_registered(
         return Ok(Some(pairs.collect()));
     }
 
-    let names = client.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
+    let names = client.list_networks_using_plugin(&ctx.interrupt);
     let to_pair = |name: String| name.parse().ok().map(|network| (name, network));
     Ok(names.map(|names| names.into_iter().filter_map(to_pair).collect()))
 }

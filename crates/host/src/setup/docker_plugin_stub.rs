@@ -68,7 +68,7 @@ pub(super) fn plan_write_if_docker_networks_remain(
 fn describe_dependent_networks(ctx: &Context) -> Option<String> {
     if let Ok(mut client) = ctx.connect_engine()
         && engine_status::is_engine_running(Path::new(&client.canonical_socket_path()))
-        && let Some(names) = client.list_networks_using_plugin("netpipe", &ctx.interrupt)
+        && let Some(names) = client.list_networks_using_plugin(&ctx.interrupt)
     {
         let names: Vec<_> = names.iter().map(|name| escape_and_truncate(name)).collect();
         return (!names.is_empty()).then(|| names.join(" "));

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
 use netpipe_containers::engine_socket;
-use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_context::{Context, agent};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_spec::escape_and_truncate;
@@ -48,7 +47,7 @@ fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     let mut networks = Vec::new();
     for socket in &list_sockets_of_running_docker_daemons(ctx) {
         let mut engine = mirrored_network::connect_to_engine(socket)?;
-        let names = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
+        let names = engine.list_networks_using_plugin(&ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
         for name in names {
             networks.push(DockerNetworkToRemove {

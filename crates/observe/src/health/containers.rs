@@ -13,7 +13,7 @@ use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, NetworkEvictionMarker};
 use netpipe_base::{ErrorKind, Result, command};
-use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::ContainerRunState};
+use netpipe_containers::{ListedContainer, run_state::ContainerRunState};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::is_netpipe_label;
@@ -37,9 +37,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
 
     // netpipe's networks are those that Docker runs through netpipe's plugin, and those whose
     // gateway netpipe provides.
-    let mut netpipe_networks = BTreeSet::from_iter(
-        engine.list_networks_using_plugin(DRIVER_NAME, interrupt).unwrap_or_default(),
-    );
+    let mut netpipe_networks =
+        BTreeSet::from_iter(engine.list_networks_using_plugin(interrupt).unwrap_or_default());
     let managed_networks = lookup::read_managed_networks(ctx)?.networks;
     netpipe_networks.extend(managed_networks.keys().map(ToString::to_string));
 

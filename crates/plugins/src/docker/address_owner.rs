@@ -17,7 +17,6 @@ use super::pool::{self, DockerPool};
 use netpipe_base::{Error, Result};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
-use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_containers::{engine_status, runc_init};
 use netpipe_context::Context;
 use netpipe_registry::reservation_note::{DockerContainerReservation, NEXT_POOL_TOKEN};
@@ -308,15 +307,8 @@ pub(super) fn list_containers_with_retries(
     containers.ok_or_else(docker_unreachable_error)
 }
 
-fn list_all_containers(ctx: &Context) -> Result<Vec<ListedContainer>> {
-    let filter = None;
-    let always_retry = || true;
-    list_containers_with_retries(ctx, filter, always_retry)
-}
-
-fn list_containers_named(ctx: &Context, names: &[String]) -> Result<Vec<ListedContainer>> {
-    let always_retry = || true;
-    list_containers_with_retries(ctx, Some(("name", names)), always_retry)
+pub(super) fn list_all_containers(ctx: &Context) -> Result<Vec<ListedContainer>> {
+    list_containers_with_retries(ctx, None, || true)
 }
 
 fn docker_unreachable_error() -> Error {
@@ -383,7 +375,7 @@ fn list_containers_that_may_use_addresses(
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    list_containers_named(ctx, &names)
+    list_containers_with_retries(ctx, Some(("name", &names)), || true)
 }
 
 /// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
@@ -456,9 +448,8 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     if !is_running_docker {
         return Ok(());
     }
-    let netpipe_networks = engine
-        .list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt)
-        .ok_or_else(docker_unreachable_error)?;
+    let netpipe_networks =
+        engine.list_networks_using_plugin(&ctx.interrupt).ok_or_else(docker_unreachable_error)?;
     if netpipe_networks.is_empty() {
         return Ok(());
     }
@@ -468,24 +459,6 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     let filters = [];
     let docker_containers = engine.list_containers(&filters, &ctx.interrupt)?;
     ids.retain(|id| !docker_containers.iter().any(|container| container.id.starts_with(id)));
-    free_addresses_of_containers(ctx, ids, report)
-}
-
-fn list_ids_with_retained_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
-    let mut ids = BTreeSet::new();
-    for ContainerIpReservation { holder, .. } in list_container_ip_reservations(ctx)? {
-        if !holder.in_use && !holder.id.is_empty() {
-            ids.insert(holder.id);
-        }
-    }
-    Ok(ids)
-}
-
-fn free_addresses_of_containers(
-    ctx: &Context,
-    ids: BTreeSet<String>,
-    report: &mut Vec<String>,
-) -> Result<()> {
     for id in ids {
         let reservations = list_reservations_of_container(ctx, &id)?;
         for reservation in free_or_pass_to_successor(ctx, reservations)? {
@@ -498,4 +471,14 @@ fn free_addresses_of_containers(
         }
     }
     Ok(())
+}
+
+fn list_ids_with_retained_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
+    let mut ids = BTreeSet::new();
+    for ContainerIpReservation { holder, .. } in list_container_ip_reservations(ctx)? {
+        if !holder.in_use && !holder.id.is_empty() {
+            ids.insert(holder.id);
+        }
+    }
+    Ok(ids)
 }

@@ -68,9 +68,7 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerSyncBacklog> {
         return Ok(DockerSyncBacklog::default());
     }
 
-    let filter = None;
-    let always_retry = || true;
-    let listed = address_owner::list_containers_with_retries(ctx, filter, always_retry)?;
+    let listed = address_owner::list_all_containers(ctx)?;
     Ok(diff_records_and_containers(&records::list_endpoint_attachments(ctx)?, &listed))
 }
 
@@ -151,10 +149,13 @@ impl DockerDriver {
             previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
         let mut overdue = expired_check.map_or_default(|check| check.found);
 
-        if !endpoints.is_empty() {
-            match ctx.connect_engine()?.list_endpoint_ids(&ctx.interrupt)? {
+        if !endpoints.is_empty() || !overdue.addresses.is_empty() {
+            match ctx.connect_engine()?.list_endpoints(&ctx.interrupt)? {
                 // A start can take longer than any grace period.
-                Some(known) => overdue.endpoints.retain(|id| !known.contains(id)),
+                Some(known) => {
+                    overdue.endpoints.retain(|id| !known.ids.contains(id));
+                    overdue.addresses.retain(|address| !known.ips.contains(&address.ip));
+                }
                 None => endpoints.clear(),
             }
         }
@@ -164,8 +165,6 @@ impl DockerDriver {
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
-        // Free the overdue addresses that are still unused. `unused_addresses` gets the other
-        // unused addresses, for the next check.
         let at_once = false;
         let unused_addresses =
             address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, at_once)?;
